@@ -35,9 +35,8 @@ from backup.catalog import (
     Listing,
     Manifest,
     StoreFile,
-    Target,
 )
-from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, Note, Piece, Point
+from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, Measurement, Note, Piece, Point
 from protocol.entries import Entry, check_checksums
 from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
@@ -47,7 +46,7 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd as zstd
 
-NoteKind = Literal["seen", "wanted", "damaged", "refuted", "cut", "late"]
+NoteKind = Literal["seen", "wanted", "damaged", "refuted", "cut", "late", "probe"]
 
 PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10
@@ -263,6 +262,17 @@ class Archive:
     def write_note(self, generation: Generation, kind: NoteKind, number: int, *, may_be_old: bool = False) -> str:
         """Write a note without content, and return its name. Its news is its time, unless it `may_be_old`."""
         return self._put(f"{generation.folder}/{kind}/{number}", NOTE, names.MANIFEST, may_be_old=may_be_old)
+
+    def take_probe(self, name: str) -> int:
+        """Return when the bucket has stored a note `probe`, or 0. Delete it, and those of earlier attempts."""
+        listed = self._bucket.list(name.rpartition("/")[0])
+        with suppress(BucketFailed):
+            for each in filter(names.parse, listed):
+                self._bucket.delete(each)
+        return listed[name].unix_ms if name in listed else 0
+
+    def write_measurement(self, generation: Generation, measured: Measurement) -> None:
+        self._put(f"{generation.folder}/clock/{measured.text}", NOTE, names.MANIFEST)
 
     def move_note(self, generation: Generation, old: int, new: int) -> None:
         """Write a note `seen` with the number `new`, and delete the one with `old`, if there is one."""
@@ -524,16 +534,6 @@ class Archive:
     def parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the files that were merged into `log`, or else that file itself, each with its stored content."""
         return self._parts_in(log, self.get(log.name))
-
-    def learn_upload_times(self, history: History, target: Target) -> None:
-        """Give `history` the parts of the merged files that have a time, by the log's clock or the bucket's."""
-        if (unix_ms := target.unix_ms) is None:
-            return
-        by_log = [log for log in history.logs if history.latest_ms(log.last) >= unix_ms]
-        by_bucket = [log for log in history.logs if history.stored_ms[log.name] >= unix_ms]
-        for log in dict.fromkeys(log for log in (*by_log[:1], *by_bucket[:2]) if log.level):
-            with suppress(FileDamaged):  # a restore that needs it says so
-                history.timed_parts += [part for part, _ in self.parts(log) if part.uploaded_ms]
 
     def _parts_in(self, log: LogFile, data: bytes) -> list[tuple[LogFile, bytes]]:
         if not log.level:

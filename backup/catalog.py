@@ -6,9 +6,9 @@ overlap each other.
 Invariants: a damaged file decides nothing; no time and no revision chooses between two branches.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
-from itertools import groupby, pairwise
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -27,9 +27,6 @@ STARTS_MAX: Final = 100
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
 NAME_AHEAD_MS_MAX: Final = 86_400_000
-CLOCK_SAMPLES: Final = 10
-MERGE_MS: Final = 300_000
-"""Most merged files are stored within this time after their last entry."""
 
 
 class ArchiveError(NodeError):
@@ -233,8 +230,6 @@ class History:
         """Whether its note or any manifest says so, or the name of any file that is not known to be invalid."""
         self.logs: list[LogFile] = []
         """The log files of which no other file has all entries, oldest first."""
-        self.timed_parts: list[LogFile] = []
-        """Of some merged files, whose own time in the bucket is that of the merge."""
         self.redundant: list[LogFile] = []
         # All members order equal files alike, so that no two of them delete each other's choice.
         logs = [file for file in sound if isinstance(file, LogFile)]
@@ -386,75 +381,6 @@ class History:
             told[self.end.doubts + 1] = min(since_ms, told.get(self.end.doubts + 1, since_ms))
         for doubts, unix_ms in told.items():
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
-
-    def clock_error_ms(self, unix_ms: int, tolerance_ms: int = JUMP_MS) -> int:
-        """Return how far the log's times at this one were ahead of the bucket's; 0 if nothing shows over the tolerance.
-
-        Of the clocks that last through this time, by their own word or the bucket's, the largest error counts.
-        """
-        errors, bucket_ms, log_ms = [0], 0, 0  # when the previous clock has ended
-        for last, ahead_ms in self._clock_errors(unix_ms, tolerance_ms):
-            began_ms = min(bucket_ms, max(log_ms, bucket_ms + ahead_ms))
-            bucket_ms, log_ms = last.unix_ms - ahead_ms, self.latest_ms(last)
-            errors += [ahead_ms] * (began_ms < unix_ms <= max(bucket_ms, log_ms))
-        return max(errors, key=abs)
-
-    def _clock_errors(self, near_ms: int, tolerance_ms: int) -> Iterator[tuple[Point, int]]:
-        """Yield the last point of each clock, and how far that was ahead of the bucket's, near a time.
-
-        Each term can have another clock, and so can the time after a doubt. Files that were copied, or uploaded after
-        an outage, were stored at once. They can only show that a clock is less behind than the one before it.
-        """
-        firsts: dict[int, LogFile] = {}  # an entry without a time, as the first of a term, keeps that of the last one
-        for log in sorted((*self.logs, *self.redundant, *self.timed_parts), key=lambda log: (log.last, log.level)):
-            if log.last.unix_ms and not log.last.is_doubtful:
-                firsts.setdefault(log.last.unix_ms, log)
-        stored_ms = {log: log.uploaded_ms or self.stored_ms[log.name] for log in firsts.values()}
-        if len(set(self.stored_ms.values())) < 2:  # some tools give all copies one date
-            return
-        ahead_ms = 0
-        for _, group in groupby(firsts.values(), key=lambda log: (log.last.term, log.last.doubts)):
-            logs = list(group)
-            samples = list({log.last.unix_ms // 1000: log for log in logs}.values())
-            if len(unmerged := [log for log in samples if not log.level]) >= CLOCK_SAMPLES:
-                samples = unmerged
-            near = sorted(samples, key=lambda log: abs(log.last.unix_ms - near_ms))[:CLOCK_SAMPLES]
-            made, stored = [log.last.unix_ms for log in near], [stored_ms[log] for log in near]
-            least_ms, log = max((log.last.unix_ms - stored_ms[log], log) for log in near)
-            least_ms *= not -(MERGE_MS if log.level else tolerance_ms) <= least_ms <= tolerance_ms
-            is_steady = STEP_MS_MAX < max(made) - min(made) <= 2 * (max(stored) - min(stored))
-            ahead_ms = least_ms if is_steady else max(least_ms, min(ahead_ms, 0))
-            yield logs[-1].last, ahead_ms
-
-    def clock_error_text(self, target: Target, tolerance_ms: int = JUMP_MS) -> str:
-        """Return the `clock_error_ms` of a time in words; "" if there is none."""
-        if target.unix_ms is None or not (ahead_ms := self.clock_error_ms(target.unix_ms, tolerance_ms)):
-            return ""
-        differs = f"{abs(ahead_ms) // 1000} s {'ahead of' if ahead_ms > 0 else 'behind'}"
-        return f"the cluster's clock was {differs} the bucket's then{', or it uploaded so late' * (ahead_ms < 0)}"
-
-    def clock_warning(self, target: Target) -> str:
-        """Return what a plan says of the clocks at a time. A small error refuses nothing: slow uploads look alike."""
-        if problem := self.clock_error_text(target):
-            return f"{problem}, so --to is refused if that changes its entry"
-        problem = self.clock_error_text(target, STEP_MS_MAX) or self._unconfirmed_text(target)
-        return problem and f"{problem}; --to is by the cluster's clock, so it can be off by that much"
-
-    def _unconfirmed_text(self, target: Target) -> str:
-        """Only a file that was stored by a time proves that its entries are not later. Return why that is missing."""
-        logs = [log for log in (*self.logs, *self.redundant, *self.timed_parts) if not log.last.is_doubtful]
-        earlier = [log for log in logs if target.unix_ms is not None and 0 < log.last.unix_ms <= target.unix_ms]
-        if not earlier:
-            return ""
-        log = max(earlier, key=lambda log: (log.last.unix_ms, -log.last.index, -log.level))
-        stored_ms = log.uploaded_ms or self.stored_ms[log.name]
-        late_ms = stored_ms - log.last.unix_ms
-        if stored_ms <= (target.unix_ms or 0) or late_ms <= (MERGE_MS if log.level else JUMP_MS):
-            return ""
-        return (
-            f"the bucket has got revision {log.last.revision} only after that time, and {late_ms // 1000} s after its "
-            "own: the cluster's clock was behind, the upload was late, or these files are copies"
-        )
 
     def has_doubts_since(self, target: Target) -> bool:
         """Return whether a doubt can cover a time, because none of its sure points up to then has outlasted all."""

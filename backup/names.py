@@ -36,12 +36,13 @@ _TIME: Final = "([0-9]{1,14})"
 _POINT: Final = rf"{_NUMBER}-t{_NUMBER}-r{_NUMBER}-{_TIME}(?:d{_NUMBER})?"
 _NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}})/(.*)-{_NUMBER}-[0-9a-f]{{8}}(\..*)")
 FOLDER: Final = re.compile(
-    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|refuted|cut|late))?)?"
+    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|refuted|cut|late|clock|probe))?)?"
 )
 _LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
 _COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
 _PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")
-_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|refuted|cut|late)/([0-9]{1,20})")
+_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|refuted|cut|late|probe)/([0-9]{1,20})")
+_CLOCK: Final = re.compile(rf"clock/{_POINT}-{_POINT}-(ahead|behind){_NUMBER}")
 
 
 class Point(NamedTuple):
@@ -109,6 +110,18 @@ class Piece(NamedTuple):
     fingerprint: str
 
 
+class Measurement(NamedTuple):
+    """A leader whose log ended with `at` has found its clock so far ahead of the bucket's. It can be since `since`."""
+
+    since: Point
+    at: Point
+    ahead_ms: int
+
+    @property
+    def text(self) -> str:
+        return f"{self.since.text}-{self.at.text}-{'behind' if self.ahead_ms < 0 else 'ahead'}{abs(self.ahead_ms)}"
+
+
 class Note(NamedTuple):
     """A small file about a generation.
 
@@ -117,12 +130,14 @@ class Note(NamedTuple):
     `refuted` has the index of a copy that differs from the copy before it and the log.
     `cut` has the index after a gap in the log: an end before that is not the cluster's. `late` has an entry for
     which a follower has waited in vain, so the leader may write to another place.
+    `clock` has a `measurement` and its index, and a `probe` exists only during one.
     """
 
     name: str
     size: int
     kind: str
     number: int
+    measurement: Measurement | None = None
 
 
 File = LogFile | Copy | Piece | Note
@@ -169,4 +184,10 @@ def _file(name: str, size: int, stem: str, suffix: str) -> File | None:
         return Copy(name, size, Point(*point), max(taken_ms, Point(*point).unix_ms))
     if suffix == MANIFEST and (found := _NOTE.fullmatch(stem)):
         return Note(name, size, found[1], int(found[2]))
+    if suffix == MANIFEST and (found := _CLOCK.fullmatch(stem)):
+        *points, side, error_ms = found.groups("0")
+        since, at = Point(*map(int, points[:5])), Point(*map(int, points[5:]))
+        return Note(
+            name, size, "clock", at.index, Measurement(since, at, int(error_ms) * (1 if side == "ahead" else -1))
+        )
     return None

@@ -201,6 +201,7 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
     redundant = {*history.redundant, *history.notes("about")[:-ABOUT_COPIES], *history.notes("cut")[:-1]}
     redundant.update(note for note in history.notes("late") if note.number <= history.end.index)
     redundant.update(note for note in history.notes("refuted") if note.number <= base)
+    redundant.update([note for note in history.notes("clock") if note.number < base][:-2])
 
     def is_needless(file: File) -> bool:
         if isinstance(file, Piece):

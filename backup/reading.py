@@ -10,6 +10,7 @@ from typing import Final
 from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
 from backup.catalog import ENTRY_PREFIX, ArchiveError, History, OutOfReach, Target
+from backup.clocks import WrongClock, clock_warning, misleading
 from backup.names import Point
 from backup.replay import Replay
 from backup.witnesses import is_needed
@@ -51,21 +52,34 @@ def check_clock(replay: Replay, history: History, target: Target, found: Point, 
 
     Users and leases change without a revision, so only hash checks and no-ops may lie between, unless it `is_for_keys`.
     """
-    if target.unix_ms is None or not (ahead_ms := history.clock_error_ms(target.unix_ms)):
-        return
+    if target.unix_ms is not None:
+        for clock in misleading(history, found, found):
+            _check_against(replay, history, clock, target.unix_ms, found, is_for_keys=is_for_keys)
 
+
+def _check_against(
+    replay: Replay, history: History, clock: WrongClock, unix_ms: int, found: Point, *, is_for_keys: bool
+) -> None:
     def moment(point: Point) -> str:
         return f"revision {point.revision}" + f" ({ENTRY_PREFIX}{point.index})" * (not is_for_keys)
 
-    choice = f"a revision; it is {moment(found)} only if the time is by the cluster's clock"
+    first, last = (found, clock.last or history.end) if clock.ahead_ms > 0 else (clock.after, found)
+    choice = (
+        f"one of the revisions from {first.revision} to {last.revision}; it is {moment(found)} only if the time is by "
+        "the cluster's clock"
+    )
+    is_bounded = clock.last is not None or clock.ahead_ms < 0  # otherwise writes after the end can be missing
     with suppress(ArchiveError):
-        other = replay.point_at(history.generation, Target(unix_ms=target.unix_ms + ahead_ms))
+        other = replay.point_at(history.generation, Target(unix_ms=unix_ms + clock.ahead_ms))
         choice = f"{moment(other)} if the time is by the bucket's clock, or {moment(found)} if by the cluster's"
-        between = replay.entries(history.generation, *sorted((found.index, other.index)))
+        first, last = (first, min(last, other)) if clock.ahead_ms > 0 else (max(first, other), last)
+        is_bounded = True
+    with suppress(ArchiveError):
+        between = replay.entries(history.generation, first.index, last.index)
         writes = (each for each in between if each.kind != EntryKind.NOOP and is_needed([each]))
-        if other.revision == found.revision and (is_for_keys or not any(writes)):
+        if is_bounded and first.revision >= last.revision and (is_for_keys or not any(writes)):
             return
-    raise ArchiveError(f"{history.clock_error_text(target)}; give {choice}")
+    raise ArchiveError(f"{clock.text}; give {choice}")
 
 
 def read_range(
@@ -87,7 +101,7 @@ def read_range(
 
     Without a `generation`, the moment is one of the past of `timeline`, if that is known (`Catalog.choose_for`).
     With `may_be_rolled_back`, one before a gap is refused. Pairs that expire by v2 have `V2_LEASE`.
-    `warn` is told what the bucket shows against the clock, if that refuses nothing.
+    `warn` is told if nothing confirms the clock.
 
     Raises:
         NodeError: the backup cannot be read, does not have this moment, or shows that the clock was wrong then.
@@ -99,7 +113,6 @@ def read_range(
         history = catalog.choose_for(timeline, target, written_ms, written)
     else:
         history = catalog.choose(target, generation)
-    archive.learn_upload_times(history, target)
     with scratch_directory("actd-backup-") as work, replaying(archive, Path(work)) as replay:
         try:
             if may_be_rolled_back:
@@ -112,7 +125,7 @@ def read_range(
             if history.generation.began_ms == written_ms and store.applied > last:
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
             check_clock(replay, history, target, Point.of(store.state()), is_for_keys=True)
-            if problem := history.clock_warning(target):
+            if problem := clock_warning(history, target):
                 warn(problem)
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [_pair(store.engine, record) for record in records]

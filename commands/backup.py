@@ -22,6 +22,7 @@ from actors.supervisor.data_dir import INCARNATION_EPOCH_S
 from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
+from backup.clocks import clock_error_text, clock_warning
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -76,7 +77,6 @@ class Source:
         if generation is None and self._target.unix_ms is None and not self._target.is_end:
             catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")
         self._copy = self._history.base(self._target)
-        self._archive.learn_upload_times(self._history, self._target)
         if self._target.is_end:
             self._history.check_seen()
         if generation is None and not may_be_drill:
@@ -125,7 +125,9 @@ class Source:
         if self.checks_revisions:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
-        if problem := self._history.clock_warning(self._target):
+        if problem := clock_error_text(self._history, self._target):
+            typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
+        elif problem := clock_warning(self._history, self._target):
             typer.echo(f"warning: {problem}", err=True)
         typer.echo(
             f"From {self._title}.\n"

@@ -23,6 +23,7 @@ from actors.feeder.settings import FeederSettings, read_settings
 from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, ends_of
 from actors.supervisor.data_dir import RESTORING_DIR
 from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
+from backup.clocks import clock_error_text, clock_warning
 from backup.names import Point
 from backup.reading import check_clock, open_archive, replaying
 from commands.backup import END, Chosen, Identities, Source, revision_by_clock
@@ -219,8 +220,7 @@ def _check_equal(position: Position, *, force: bool) -> None:
 def _check_time(feeds: BackupFeeds, to: Target) -> None:
     """Raise `NodeError` if the log or the bucket shows a wrong clock near that time, and a restore would refuse it."""
     history = feeds.history
-    feeds.archive.learn_upload_times(history, to)
-    problem = history.clock_error_text(to) or "the source has had doubtful times" * history.has_doubts_since(to)
+    problem = clock_error_text(history, to) or "the source has had doubtful times" * history.has_doubts_since(to)
     if problem:
         with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work)) as replay:
             try:
@@ -277,7 +277,7 @@ class Promotion:
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
             if self._until_ms < math.inf:
                 _check_time(self._feeds, to := Target(unix_ms=int(self._until_ms)))
-                if problem := self._feeds.history.clock_warning(to):
+                if problem := clock_warning(self._feeds.history, to):
                     lines.append(f"WARNING: {problem}.")
         return lines + [
             f"Generation {other.generation.began_ms} has writes up to {point_text(other.end)}. They are LOST."

@@ -14,6 +14,7 @@ from functools import cache, partial
 from typing import Final, NamedTuple
 
 from actors.backup.beats import PAUSE_MS, Beats
+from actors.backup.clock import Clock
 from actors.backup.space import Space
 from actors.backup.tasks import Result, Task, Tasks, call, step_by_step
 from actors.runtime.actor import ActorMetrics, Source
@@ -113,6 +114,7 @@ class BackupActor:
         self._archive, self._disk, self._open_engine = archive, disk, open_engine
         self._tasks, self.space = Tasks(), Space(disk)
         self._beats = Beats(self._tasks, archive, config.url, pace.log_ms)
+        self._clock = Clock(self._tasks, archive, pace.log_ms, pace.tidy_ms)
         self._checkpoint, self._member = str(arguments["name"]), member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see, self._is_overdue = int(str(arguments.get("revision", 0))), arguments.get("is_overdue")
@@ -313,6 +315,7 @@ class BackupActor:
             return
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
+        self._clock.start(self._history(catalog), self._end, lambda: self._is_held)
         self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
             self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)
@@ -337,6 +340,7 @@ class BackupActor:
             if read.is_cut or not self._has_matched:
                 self._served = self._end.index
             self._has_matched, self._served = True, max(self._served, last_write(more))
+            self._clock.on_read(read, last, self._served)
             entries += more
             if self._hashes is not None:
                 self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]

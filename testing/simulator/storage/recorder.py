@@ -5,8 +5,8 @@ from collections.abc import Callable
 from contextlib import closing
 
 from backup.archive import Archive
-from backup.catalog import About, History
-from backup.names import Generation, LogFile, Point
+from backup.catalog import NOWHERE, About, History
+from backup.names import Generation, LogFile, Measurement, Point
 from backup.replay import finish, store_hash_slices
 from protocol.entries import LOG_START, LogPosition
 from protocol.timeline import Origin, Times, branched
@@ -48,6 +48,10 @@ class Recorder(StoreDriver):
         """Archive the new entries."""
         entries, self.archived = self.entries[self.archived :], len(self.entries)
         return self.archive.write_log(self.generation, entries, self.point)
+
+    def measure(self, ahead_ms: int, since: Point = NOWHERE) -> None:
+        """Note how far the clock is ahead of the bucket's."""
+        self.archive.write_measurement(self.generation, Measurement(since, self.point, ahead_ms))
 
     def copy(self, hashed: int | None = None, *, is_lasting: bool = False, is_fresh: bool = False) -> int:
         """Archive the store; return the number of pieces that were sent."""

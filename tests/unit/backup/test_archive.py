@@ -20,7 +20,7 @@ from backup import plans
 from backup.archive import Archive
 from backup.bucket import BucketFailed, BucketFull, check_url, open_bucket
 from backup.catalog import ArchiveError, History, Target
-from backup.names import Generation, LogFile, Point
+from backup.names import Generation, Point
 from backup.reading import check_clock
 from backup.replay import Replay, finish, store_hash_slices
 from config.cluster import StorageConfig
@@ -127,82 +127,14 @@ def test_copy_that_a_verification_has_refuted_is_neither_used_nor_passed_over() 
         world.restore()
 
 
-@pytest.mark.parametrize(("late_ms", "expected"), [(1000, 0), (20_000, -20_000), (-20_000, 20_000), (None, 0)])
-def test_bucket_shows_a_clock_that_was_steadily_wrong_unless_it_is_a_copy(late_ms: int | None, expected: int) -> None:
-    world = World()
-    world.seconds(10)
-    history = world.history()
-    history.stored_ms = {log.name: log.last.unix_ms + late_ms if late_ms else 2 * START_MS for log in history.logs}
-    assert history.clock_error_ms(world.unix_ms - 5000) == expected
-
-
-def of_terms(*terms: tuple[int, int]) -> tuple[History, dict[int, int]]:
-    """Return files of terms 200 s apart, each with an error and a length in s; and the errors at true times in ms."""
-    history, errors_ms, true_ms, doubts = World().history(), dict[int, int](), START_MS, 0
-    history.logs, history.stored_ms = [], {}
-    for term, (error_s, length_s) in enumerate(terms):
-        for second in range(-bool(term), length_s):
-            true_ms, index = true_ms + (1000 if second >= 0 else 200_000), len(history.logs) + 1
-            unix_ms = true_ms + error_s * 1000 if second >= 0 else history.logs[-1].last.unix_ms  # a no-op has no time
-            if history.logs and unix_ms < history.logs[-1].last.unix_ms:
-                history._first_ms[doubts := doubts + 2] = unix_ms
-            last = Point(index, term, index, unix_ms, doubts)
-            history.logs.append(LogFile(last.text, 1, index, last, 0))
-            history.stored_ms[last.text] = true_ms
-            errors_ms |= {true_ms - 1: error_s * 1000} if second >= (doubts > 0) else {}
-    return history, errors_ms
-
-
-@pytest.mark.parametrize("errors_s", list(itertools.product((0, -30, 120), (0, -30, 120, 365 * 86_400), (0, -30))))
-@pytest.mark.parametrize("is_short", [False, True])
-def test_bucket_shows_the_clock_of_each_term_while_that_lasts(errors_s: tuple[int, ...], *, is_short: bool) -> None:
-    """One file cannot tell a clock that has fallen behind from a late upload."""
-    first, second, third = errors_s
-    is_short = is_short and (second >= 0 or first == second)
-    history, wanted = of_terms((first, 12), (second, 1 if is_short else 12), (third, 12))
-    found = {unix_ms: history.clock_error_ms(unix_ms) for unix_ms in wanted}
-    assert found == wanted
-
-
-@pytest.mark.parametrize("error_s", [0, 40, -40])
-@pytest.mark.parametrize("late_ms", [45_000, 700_000])
-def test_merged_files_keep_the_times_that_show_a_wrong_clock(error_s: int, late_ms: int) -> None:
-    world = World()
-    world.bucket.unix_ms = lambda: world.unix_ms - error_s * 1000
-    world.seconds(30)
-    target = Target(unix_ms=world.unix_ms - 20_000 - error_s * 1000)
-    world.unix_ms += late_ms
-    world.tidy()
-    history = world.history()
-    assert 2 in [log.level for log in history.logs]
-    world.archive.learn_upload_times(history, target)
-    assert history.clock_error_ms(target.unix_ms or 0) == error_s * 1000
-
-
-@pytest.mark.parametrize(("error_s", "has_parts"), [(-1200, False), (-40, True)])
-def test_clock_that_is_behind_shows_in_a_term_that_is_all_merged(error_s: int, *, has_parts: bool) -> None:
-    """The parts that were read can be further from the time than the names of ten merged files."""
-    history, _ = of_terms((error_s, 40))
-    parts = [log._replace(uploaded_ms=history.stored_ms[log.name]) for log in history.logs[:10]]
-    history.logs, history.timed_parts = [log._replace(level=1) for log in history.logs[9:]], parts * has_parts
-    assert history.clock_error_ms(START_MS + 5000) == error_s * 1000
-
-
-def test_many_uploads_a_second_hide_no_clock_that_is_behind() -> None:
-    history, _ = of_terms((0, 80))
-    history.logs = [log._replace(last=log.last._replace(unix_ms=START_MS + 100 * log.first)) for log in history.logs]
-    history.stored_ms = {log.name: log.last.unix_ms + 30_000 for log in history.logs}
-    assert history.clock_error_ms(START_MS + 4000) == -30_000
-
-
 def test_wrong_clock_is_refused_for_a_restore_also_if_the_keys_are_the_same() -> None:
     world = World()
     for lease in range(1, 31):
         world.unix_ms += 1000
         world.grant(lease)
         world.log()
+    world.measure(-20_000)
     history, replay, target = world.history(), world.replay(), Target(unix_ms=world.unix_ms - 5500)
-    history.stored_ms = {log.name: log.last.unix_ms + 20_000 for log in history.logs}
     found = replay.point_at(GENERATION, target)
     check_clock(replay, history, target, found, is_for_keys=True)
     with pytest.raises(ArchiveError, match=rf"20 s behind.*entry:{found.index - 20}\) if .*entry:{found.index}\) if"):
@@ -224,8 +156,8 @@ def test_hash_checks_that_were_held_back_refuse_no_time(other: str) -> None:
         else:
             world.apply(EntryKind.COMMANDS, encode_batch(commands.Origin(7, 1, number), check))
         world.log()
+    world.measure(-30_000)
     history, replay, target = world.history(), world.replay(), Target(unix_ms=world.unix_ms - 15_000)
-    history.stored_ms = {log.name: log.last.unix_ms + 30_000 for log in history.logs}
     with pytest.raises(ArchiveError, match="30 s behind") if other in ("first", "last") else nullcontext():
         check_clock(replay, history, target, replay.point_at(GENERATION, target), is_for_keys=False)
 

@@ -1,6 +1,5 @@
 """The plan of `actd standby promote`."""
 
-import os
 from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from functools import partial
@@ -24,10 +23,10 @@ from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
 pytestmark = pytest.mark.slow
 
 
-def plan(directory: Path, ahead_s: int, to_s: int, *, late_s: int = 0, back_s: int = 0) -> str:
+def plan(directory: Path, ahead_s: int | None, to_s: int, *, back_s: int = 0) -> str:
     """Return it for a source that writes once a minute, and whose clock is ahead of the bucket's.
 
-    Its second write arrives `late_s` later, and at the end its clock is set `back_s` back.
+    With None that is not measured. At the end its clock is set `back_s` back.
     """
     url = (directory / "bucket").as_uri()
     source = Recorder(
@@ -39,8 +38,8 @@ def plan(directory: Path, ahead_s: int, to_s: int, *, late_s: int = 0, back_s: i
         source.copy()
         logs = source.seconds(4, 60_000)
         source.seconds(bool(back_s), -1000 * back_s)
-    for log in source.archive.catalog().histories[GENERATION].logs:
-        os.utime(directory / "bucket" / log.name, (0, log.last.unix_ms / 1000 - ahead_s + late_s * (log == logs[1])))
+        if ahead_s is not None:
+            source.measure(1000 * ahead_s)
     (directory / FEEDER_SETTINGS).parent.mkdir()
     (directory / FEEDER_SETTINGS).write_text(FeederSettings(url=url).model_dump_json())
     position = Position(cluster=GENERATION.cluster, generation=GENERATION.began_ms, index=logs[0].first - 1)
@@ -50,7 +49,7 @@ def plan(directory: Path, ahead_s: int, to_s: int, *, late_s: int = 0, back_s: i
 
 @pytest.mark.parametrize(
     ("ahead_s", "to_s", "is_refused"),
-    [(0, 110, False), (20, 110, True), (20, 90, False), (-20, 130, True), (-20, 250, True)],
+    [(0, 110, False), (20, 110, True), (20, 90, False), (-20, 130, True), (-20, 250, True), (-20, 150, False)],
 )
 def test_time_is_refused_if_the_clock_of_the_bucket_gives_it_another_entry(
     tmp_path: Path, ahead_s: int, to_s: int, *, is_refused: bool
@@ -59,15 +58,9 @@ def test_time_is_refused_if_the_clock_of_the_bucket_gives_it_another_entry(
         assert "It gets all up to" in plan(tmp_path, ahead_s, to_s)
 
 
-def test_plan_tells_an_error_of_the_clock_that_is_too_small_for_a_refusal(tmp_path: Path) -> None:
-    assert "WARNING: the cluster's clock was 8 s behind" in plan(tmp_path, -8, 125)
-
-
-@pytest.mark.parametrize(("to_s", "is_warned"), [(110, False), (130, True), (170, False)])
-def test_plan_tells_a_write_that_the_bucket_has_got_only_after_the_time(
-    tmp_path: Path, to_s: int, *, is_warned: bool
-) -> None:
-    assert ("40 s after its own" in plan(tmp_path, 0, to_s, late_s=40)) == is_warned
+@pytest.mark.parametrize("ahead_s", [None, 0])
+def test_plan_tells_if_no_leader_has_measured_its_clock(tmp_path: Path, ahead_s: int | None) -> None:
+    assert ("WARNING: no leader has compared its clock" in plan(tmp_path, ahead_s, 125)) == (ahead_s is None)
 
 
 def test_time_that_the_clock_has_shown_twice_is_refused_before_anything_is_fed(tmp_path: Path) -> None:

@@ -1,0 +1,91 @@
+"""Measures the members' time against the bucket's, and notes the result there (`backup.clocks`).
+
+The bucket dates a probe between the beginning and the end of its request. So a late upload cannot look like a wrong
+clock, and the result is in a name, which a copy of the backup keeps.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from actors.backup.tasks import Task, Tasks
+from backup.archive import Archive
+from backup.catalog import NOWHERE, History
+from backup.clocks import measurements
+from backup.names import Generation, Measurement, Point
+from protocol.entries import STEP_MS_MAX
+from protocol.errors import NodeError
+from protocol.messages.raft_backup import LogRead
+
+PROBE_MS_MAX: Final = 1500
+"""A slower request tells too little, and is sent twice."""
+NOISE_MS: Final = 1500
+"""A smaller change is not noted. S3 tells whole seconds."""
+POLL_MS: Final = 50
+
+
+class Clock:
+    """What one backup actor knows of its clock."""
+
+    def __init__(self, tasks: Tasks, archive: Archive, retry_ms: int, interval_ms: int) -> None:
+        self.measured: list[Measurement] = []
+        """All that are noted in the generation."""
+        self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
+        self._offset_ms: int | None = None
+        """From the monotonic clock to the members' time, while that is sure."""
+        self._reads = self._applied = self._written = 0
+        self._last = self._since = NOWHERE
+        """Up to where the log is read now, and was at the last measurement."""
+        self._noted_ms: int | None = None
+
+    def on_read(self, read: LogRead, last: Point, written: int) -> None:
+        """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
+        self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
+        self._reads, self._applied, self._last, self._written = self._reads + 1, read.applied, last, written
+
+    def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
+        """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
+        self.measured, self._since = measurements(history), since
+        self._tasks.add("clock", self._keep_measuring(history.generation, is_held), self._tasks.now)
+
+    def _keep_measuring(self, generation: Generation, is_held: Callable[[], bool]) -> Task[None]:
+        pause_ms = self._retry_ms
+        while True:
+            has_changed = self._written > self._since.index or self._last.revision > self._since.revision
+            is_due = self._noted_ms is None or has_changed
+            if not is_due or self._offset_ms is None or is_held():
+                yield self._retry_ms if self._reads else POLL_MS
+                continue
+            is_measured = False
+            with suppress(NodeError):  # the uploads report a bucket that fails
+                is_measured = yield from self._measure(generation, self._offset_ms)
+            yield self._interval_ms if is_measured else pause_ms
+            pause_ms = self._retry_ms if is_measured else min(2 * pause_ms, self._interval_ms // 10 + self._retry_ms)
+
+    def _measure(self, generation: Generation, offset_ms: int) -> Task[bool]:
+        began, last = self._tasks.now, self._last
+        probe = yield partial(self._archive.write_note, generation, "probe", began + offset_ms)
+        took_ms = self._tasks.now - began
+        stored_ms = yield partial(self._archive.take_probe, probe)
+        if took_ms > PROBE_MS_MAX or not stored_ms:
+            return False
+        ahead_ms = began + took_ms // 2 + offset_ms - stored_ms
+        if self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS:
+            yield from self._catch_up()
+            if self._offset_ms is None or abs(self._offset_ms - offset_ms) > STEP_MS_MAX:
+                return False  # the clock has jumped, or the machine was suspended
+            measured = Measurement(self._since, last := self._last, ahead_ms)
+            yield partial(self._archive.write_measurement, generation, measured)
+            self.measured, self._noted_ms = [*self.measured, measured], ahead_ms
+        self._since = last
+        return True
+
+    def _catch_up(self) -> Task[None]:
+        """Wait until all entries from before now are read, which an earlier clock can have stamped."""
+        reads = self._reads
+        while self._reads == reads:
+            yield POLL_MS
+        applied = self._applied
+        while self._last.index < applied:
+            yield POLL_MS

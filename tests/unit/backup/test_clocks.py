@@ -1,0 +1,126 @@
+"""A leader measures its clock against the bucket's, and then a time is exact or refused."""
+
+import itertools
+from contextlib import suppress
+
+import pytest
+from test_archive import World
+from test_deposed_leader import Leader
+
+from backup.archive import Archive
+from backup.bucket import BucketFailed
+from backup.catalog import ArchiveError, Target
+from backup.clocks import clock_warning, measurements
+from backup.reading import check_clock
+from protocol.entries import EntryKind
+from testing.simulator.storage.recorder import GENERATION, START_MS
+
+
+class Timed(Leader):
+    """Its time passes, and is `ahead_ms` ahead of the bucket's."""
+
+    def __init__(self, ahead_ms: int) -> None:
+        super().__init__(GENERATION.began_ms)
+        self.ahead_ms = ahead_ms
+        self.bucket.unix_ms = lambda: START_MS + self._now
+
+    def wait(self, duration_ms: int) -> list[int]:
+        """Return the noted errors in seconds."""
+        for _ in range(duration_ms // 50):
+            self.read = self.read.model_copy(update={"unix_ms": START_MS + self._now + 100 + self.ahead_ms})
+            self.run(50)
+        history = Archive(self.bucket).catalog().histories[GENERATION]
+        return [round(each.ahead_ms / 1000) for each in measurements(history)]
+
+    def write(self) -> None:
+        store = self.store
+        store.put(b"key")
+        update = {"entries": (store.entries[-1],), "end": store.point, "applied": store.point.index}
+        idle = self.read.model_copy(update={"applied": store.point.index})
+        self.read = self.read.model_copy(update=update)
+        while self._actor._last != store.point:
+            self.wait(50)
+        self.read = idle
+
+
+@pytest.mark.parametrize("ahead_s", [0, 17, -40])
+def test_leader_notes_its_clock_and_leaves_no_probe(ahead_s: int) -> None:
+    leader = Timed(1000 * ahead_s)
+    assert leader.wait(2000) == [ahead_s]
+    assert not [name for name in leader.bucket if "/probe/" in name]
+
+
+def test_drift_is_noted_at_the_next_write_and_a_steady_clock_only_once() -> None:
+    leader = Timed(0)
+    leader.wait(2000)
+    leader.write()
+    assert leader.wait(62_000) == [0]
+    leader.ahead_ms = -30_000
+    assert leader.wait(62_000) == [0], "an idle cluster sends nothing"
+    leader.write()
+    assert leader.wait(3000) == [0, -30]
+
+
+@pytest.mark.parametrize("fault", ["slow", "refused", "suspended"])
+def test_late_request_is_no_wrong_clock(fault: str) -> None:
+    leader, faults = Timed(0), [fault]
+    put = leader.bucket.put
+
+    def disturbed(name: str, data: bytes) -> None:
+        if "/probe/" in name and faults and faults.pop():
+            if fault == "refused":
+                raise BucketFailed("503")
+            if fault == "slow":
+                leader._now += 40_000
+            else:  # the monotonic clock stands still
+                leader.ahead_ms, leader.bucket.unix_ms = 40_000, lambda: START_MS + leader._now + 40_000
+        put(name, data)
+
+    leader.bucket.put = disturbed
+    assert leader.wait(5000) == [0]
+    assert not faults
+
+
+@pytest.mark.parametrize("errors_s", list(itertools.product((0, -30), (0, -30, 30), (0, 30))))
+@pytest.mark.parametrize("writes", [1, 3])
+def test_time_is_exact_or_refused_and_refused_only_near_a_wrong_clock(errors_s: tuple[int, ...], writes: int) -> None:
+    """Three boots, each with its own clock. The bucket's times of the files say nothing, as in a copy."""
+    world, true_ms, made = World(), START_MS, {}
+    for error_s in (0, *errors_s, 0):
+        true_ms, world.term, world.unix_ms = true_ms + 100_000, world.term + 1, None
+        resumed = world.point
+        world.apply(EntryKind.NOOP, b"")
+        world.measure(1000 * error_s, resumed)
+        for _ in range(writes):
+            true_ms += 20_000
+            world.unix_ms = true_ms + 1000 * error_s
+            made[true_ms] = world.seconds(1, 0)[0].last.revision, error_s
+    history, replay = world.history(), world.replay()
+    for unix_ms in range(min(made) + 5000, max(made), 20_000):
+        target, revision = Target(unix_ms=unix_ms), None
+        with suppress(ArchiveError):
+            check_clock(replay, history, target, found := replay.point_at(GENERATION, target), is_for_keys=False)
+            revision = found.revision
+        is_near = any(error_s and abs(at - unix_ms) <= 30_000 for at, (_, error_s) in made.items())
+        assert revision == made[max(at for at in made if at <= unix_ms)][0] or (revision is None and is_near)
+        assert not clock_warning(history, target)
+
+
+def test_term_without_a_measurement_is_a_warning() -> None:
+    world = World()
+    world.measure(0)
+    world.seconds(3)
+    world.term += 1
+    world.seconds(3)
+    warnings = [clock_warning(world.history(), Target(unix_ms=world.unix_ms - back)) for back in (4500, 1500)]
+    assert list(map(bool, warnings)) == [False, True]
+
+
+def test_measurements_stay_as_long_as_their_moments() -> None:
+    world = World()
+    for ahead_s in range(6):
+        world.measure(1000 * ahead_s)
+        world.seconds(2)
+        world.copy()
+    world.tidy(keep_ms=3000)
+    assert [each.ahead_ms for each in measurements(world.history())] == [2000, 3000, 4000, 5000]
