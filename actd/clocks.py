@@ -6,9 +6,11 @@ import time
 from datetime import UTC, datetime, timedelta
 
 from actd.aio import AsyncClient
+from actd.doctor import Doctor
 from actd.doctor.reading import CLOCK_SKEW_S, clock_ahead_s
 from actd.errors import ActdError, Compacted, DoubtfulTime
 from actd.units import duration_text
+from protocol.documents.status import ClockError
 
 
 async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> None:
@@ -53,3 +55,36 @@ async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: fl
     differs = f"{duration_text(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
     text = f"the cluster's clock is {differs} this machine's; give {revisions}"
     raise DoubtfulTime(min(own, theirs), max(own, theirs), text)
+
+
+async def check_measured_clocks(client: AsyncClient, moment: datetime) -> bool:
+    """Raise `DoubtfulTime` if the clock of the backup's bucket gives a time of the history another revision.
+
+    Return False if there is a backup, and its leader does not tell what was measured. The rule is `backup.clocks`'s.
+    """
+    state = await client.member_status()
+    if state.backup_settings is None:
+        return True
+    if not state.is_leader:
+        async with Doctor(client) as doctor:
+            leader = (await doctor.read(with_clients=False)).leader
+        state = leader.state if leader else state
+    with contextlib.suppress(Compacted):  # then the backup is read, and tells it
+        found = await client.revision_at(moment)
+        for error in state.backup.clock_errors:
+            await _check_measured_clock(client, moment, found, error)
+    return state.backup.generation is not None
+
+
+async def _check_measured_clock(client: AsyncClient, moment: datetime, found: int, error: ClockError) -> None:
+    after, last = int(error.after), int(error.last or (await client.status()).revision)
+    if not after <= found <= last:
+        return
+    other = last if error.ahead_s > 0 else after
+    with contextlib.suppress(Compacted, DoubtfulTime):
+        other = min(max(await client.revision_at(moment + timedelta(seconds=error.ahead_s)), after), last)
+    if other != found:
+        first, last = sorted((found, other))
+        differs = f"{duration_text(abs(error.ahead_s))} {'ahead of' if error.ahead_s > 0 else 'behind'}"
+        text = f"the cluster's clock was {differs} that of the backup's bucket then; give one of the revisions from"
+        raise DoubtfulTime(first, last, f"{text} {first} to {last}. By the cluster's clock it is {found}")

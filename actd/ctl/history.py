@@ -204,6 +204,8 @@ def _print_plan(plan: Undo, lines: int | None) -> None:
     for action, text in _LEFT.items():
         if plan.counts[action]:
             print_line(f"{counted(plan.counts[action])} {text}")
+    if plan.lacks_witness:
+        note("warning: no leader tells how the clock was against the bucket's, so the time is right only if that was")
     if plan.may_revive and plan.counts["restore"]:
         note("the history does not show whether keys to restore were made and deleted again since; look through them")
 

@@ -977,6 +977,7 @@ class BackupActor:
             vanished_time=self._about.vanished_ms // 1000 or None,
             branches=self._rivals or None,
             generation=self._generation.began_ms * self._has_matched or None,
+            clock_errors=self._clock.errors,
         )
         restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
         # raft holds an only voter's writes while they are not uploaded, and after a gap no successor could use them.
@@ -984,7 +985,7 @@ class BackupActor:
         is_useless = has_gap and self._config.restore_at_start and self._is_only_voter
         return BackupReported(
             restorable=restorable,
-            progress=dict(progress),
+            progress=progress.model_dump(),
             has_met_clone=self._has_met_clone,
             successor=self._beats.successor,
             beaten_at=self._beats.beaten_at,

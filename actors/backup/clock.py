@@ -12,8 +12,9 @@ from typing import Final
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
 from backup.catalog import NOWHERE, History
-from backup.clocks import measurements
+from backup.clocks import measurements, wrong_clocks
 from backup.names import Generation, Measurement, Point
+from protocol.documents.status import ClockError
 from protocol.entries import STEP_MS_MAX
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead
@@ -23,13 +24,16 @@ PROBE_MS_MAX: Final = 1500
 NOISE_MS: Final = 1500
 """A smaller change is not noted. S3 tells whole seconds."""
 POLL_MS: Final = 50
+REPORTED_MAX: Final = 100
 
 
 class Clock:
     """What one backup actor knows of its clock."""
 
     def __init__(self, tasks: Tasks, archive: Archive, retry_ms: int, interval_ms: int) -> None:
-        self.measured: list[Measurement] = []
+        self.errors: tuple[ClockError, ...] = ()
+        """For `undo`, which needs no access to the bucket."""
+        self._measured: list[Measurement] = []
         """All that are noted in the generation."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
         self._offset_ms: int | None = None
@@ -46,8 +50,15 @@ class Clock:
 
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
-        self.measured, self._since = measurements(history), since
+        self._since = since
+        self._learn(*measurements(history))
         self._tasks.add("clock", self._keep_measuring(history.generation, is_held), self._tasks.now)
+
+    def _learn(self, *measured: Measurement) -> None:
+        self._measured += measured
+        wrong = sorted(wrong_clocks(self._measured)[-REPORTED_MAX:], key=lambda each: abs(each.ahead_ms))
+        rows = {(str(at.after.revision), str(at.last.revision) if at.last else ""): at.ahead_ms for at in wrong}
+        self.errors = tuple(ClockError(after=after, last=last, ahead_s=ms / 1000) for (after, last), ms in rows.items())
 
     def _keep_measuring(self, generation: Generation, is_held: Callable[[], bool]) -> Task[None]:
         pause_ms = self._retry_ms
@@ -77,7 +88,8 @@ class Clock:
                 return False  # the clock has jumped, or the machine was suspended
             measured = Measurement(self._since, last := self._last, ahead_ms)
             yield partial(self._archive.write_measurement, generation, measured)
-            self.measured, self._noted_ms = [*self.measured, measured], ahead_ms
+            self._noted_ms = ahead_ms
+            self._learn(measured)
         self._since = last
         return True
 

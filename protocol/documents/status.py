@@ -172,6 +172,15 @@ class BackupSettings(Document):
     restore_at_start: bool | None = None
 
 
+class ClockError(Document):
+    """How far the times of the revisions after `after` and up to `last` can be ahead of the backup's bucket."""
+
+    after: str
+    last: str = ""
+    """Empty while it lasts."""
+    ahead_s: Annotated[float, Gauge("actd_backup_clock_offset_seconds")]
+
+
 class BackupProgress(Document):
     """What the leader knows of the backup; the others have only `failing`. None: there is no such thing yet."""
 
@@ -194,6 +203,7 @@ class BackupProgress(Document):
     branches: Annotated[int | None, Gauge("actd_backup_branches")] = None
     generation: Annotated[int | None, Gauge("actd_backup_generation")] = None
     pauses_serving: Annotated[bool | None, Gauge("actd_backup_pauses_serving")] = None
+    clock_errors: tuple[ClockError, ...] = ()
 
 
 class Disk(Document):

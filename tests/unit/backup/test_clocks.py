@@ -1,17 +1,24 @@
 """A leader measures its clock against the bucket's, and then a time is exact or refused."""
 
+import asyncio
 import itertools
 from contextlib import suppress
+from datetime import UTC, datetime
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from test_archive import World
 from test_deposed_leader import Leader
 
+from actd.errors import DoubtfulTime
+from actd.undo import Undo
 from backup.archive import Archive
 from backup.bucket import BucketFailed
 from backup.catalog import ArchiveError, Target
 from backup.clocks import clock_warning, measurements
 from backup.reading import check_clock
+from protocol.documents.gauges import from_gauges, to_gauges
+from protocol.documents.status import BackupProgress
 from protocol.entries import EntryKind
 from testing.simulator.storage.recorder import GENERATION, START_MS
 
@@ -124,3 +131,23 @@ def test_measurements_stay_as_long_as_their_moments() -> None:
         world.copy()
     world.tidy(keep_ms=3000)
     assert [each.ahead_ms for each in measurements(world.history())] == [2000, 3000, 4000, 5000]
+
+
+@pytest.mark.parametrize(("ahead_s", "at_s"), list(itertools.product((0, 30, -30), (50, 110, 150, 190, 450))))
+def test_undo_from_the_history_refuses_what_an_earlier_leader_has_measured(ahead_s: int, at_s: int) -> None:
+    """Each 100 s of the cluster's clock have a revision. That was wrong from revision 3 to 4."""
+    leader = Timed(0)
+    since = leader.store.point._replace(revision=2)
+    leader.store.measure(1000 * ahead_s, since)
+    leader.store.seconds(1)
+    leader.read = leader.read.model_copy(update={"applied": leader.store.point.index})
+    leader.wait(2000)
+    progress = BackupProgress.model_validate(leader._actor._report().progress)
+    state = Mock(backup=from_gauges(BackupProgress, to_gauges(progress)), time=None)
+    client = AsyncMock(member_status=AsyncMock(return_value=state))
+    client.revision_at.side_effect = lambda at: 2 + int(at.timestamp()) // 100
+    client.get.side_effect = LookupError  # the plan has begun
+    is_refused = (ahead_s, at_s) in ((30, 190), (-30, 110))
+    ends = pytest.raises(DoubtfulTime if is_refused else LookupError)
+    with Undo(client) as plan, patch("actd.undo.check_clocks", AsyncMock()), ends:
+        asyncio.run(plan.plan_return(datetime.fromtimestamp(at_s, UTC)))
