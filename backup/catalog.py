@@ -188,7 +188,10 @@ class History:
         self.files = files
         self.damaged = {file.name: listing.damaged[file.name] for file in files if file.name in listing.damaged}
         """What is wrong with files, as far as it is known, by name."""
+        self.is_attempt = _is_attempt(files, listing)
+        """Whether a restore at the start has begun it, and has not won. It has never served, so its copy is no data."""
         valid = [file for file in files if file.name not in self.damaged]
+        valid = [file for file in valid if not (self.is_attempt and isinstance(file, Copy))]
         self.stored_ms = {file.name: listing.stored_ms.get(file.name, 0) for file in valid}
         self._damaged_ms = {name: listing.stored_ms.get(name, 0) for name in self.damaged}
         moments = sorted((each for each in valid if isinstance(each, LogFile | Copy)), key=_point_of)
@@ -288,7 +291,7 @@ class History:
         has_note = any(isinstance(file, Note) and file.kind == "about" and file.size for file in self.files)
         has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.files)
         has_had_files = has_note and (has_moment or bool(self.about and self.about.copied))
-        return self.end == NOWHERE and (has_had_files or bool(self.notes("late")))
+        return self.end == NOWHERE and ((has_had_files and not self.is_attempt) or bool(self.notes("late")))
 
     def covered(self) -> list[LogFile]:
         """Return the redundant log files that no merged one stands for. Another writer has made them."""
@@ -548,6 +551,15 @@ class History:
             return is_end and file.point.revision > self.end.revision and not later
         is_refuted = is_end and any(log.last.index >= file.first for log in later)
         return file.first <= index + 1 <= file.last.index and not is_refuted
+
+
+def _is_attempt(files: list[File], listing: Listing) -> bool:
+    """A successor beats before it serves. If that note is lost, its log and its later notes still tell."""
+    notes = [file for file in files if isinstance(file, Note)]
+    abouts = [each for note in notes if isinstance(each := listing.contents.get(note.name), About)]
+    has_beaten = any((note.kind, note.number) == ("seen", 0) for note in notes)
+    has_run = has_beaten or any(isinstance(file, LogFile) for file in files)
+    return bool(abouts) and all(each.is_successor and not each.copied for each in abouts) and not has_run
 
 
 def _has_all(later: Lineage, end: Point) -> bool:

@@ -4,6 +4,9 @@ A cluster with this setting rewrites a note every `BEAT_MS`, also when it is idl
 node goes on only after the bucket has not changed for three beats, and still has not after its own first note. Of two
 that try at once, at least one sees the note of the other, and begins again.
 
+A successor has won if its claim still holds after its full copy and its first beat; until then it has no directory. A
+predecessor beats before it lists. So it sees that beat, or the successor sees its own and gives up.
+
 Invariant: that silence is found without comparing two clocks.
 """
 
@@ -17,7 +20,7 @@ from typing import Final, NamedTuple
 from backup.archive import Archive
 from backup.bucket import Bucket, BucketFailed
 from backup.catalog import NOWHERE, About, ArchiveError, Catalog, History, Target
-from backup.names import FORMAT_DIR, FOUNDING, Generation
+from backup.names import FORMAT_DIR, FOUNDING, Generation, Note
 from protocol.timeline import EMPTY_LINEAGE, Lineage, Origin, Timeline, has_fork, may_be_same
 from protocol.types import Index
 
@@ -86,6 +89,29 @@ class Claim:
         now = self._archive.catalog(generation.cluster).histories.get(generation)
         before, after = _stored(self._history), _stored(now) if now and now.points else {}
         return self.note in after and all(before.get(name) == at for name, at in after.items() if name != self.note)
+
+    def wins(self, generation: Generation) -> bool:
+        """Beat in the node's new generation, and return whether it may serve. After `BucketFailed` that is open."""
+        if not self.holds():  # a predecessor that is back would stop for the beat
+            return False
+        self._archive.write_note(generation, "seen", 0)
+        return self.holds()
+
+    def clear_attempts(self) -> None:
+        """Delete the copies of earlier attempts, which can take the room for this one. This claim has ended theirs."""
+        histories = self._archive.catalog(self._history.generation.cluster).histories.values()
+        attempts = [each for each in histories if each.is_attempt]
+        if attempts and self.holds():  # otherwise one of them can be later
+            for history in attempts:
+                withdraw(self._archive, history)
+
+
+def withdraw(archive: Archive, history: History) -> None:
+    """Delete the beat and the copy of an attempt. Its other notes stay, to explain a manifest that arrives late."""
+    beats = [note for note in history.notes("seen") if note.number == 0]
+    with suppress(BucketFailed):  # the bucket may refuse deletions
+        for file in (*beats, *(each for each in history.files if not isinstance(each, Note))):
+            archive.delete(file)
 
 
 def await_claim(archive: Archive, cluster: int, asked: Collection[str], pause: Callable[[float], None]) -> Claim | None:
@@ -227,8 +253,8 @@ def successor_of(archive: Archive, directory: Directory) -> Generation | None:
 def replacement_of(catalog: Catalog, own: History, lineage: Lineage, revision: int) -> int | None:
     """Return the generation of a node that has started by itself in place of a running one; 0 if there is none.
 
-    None means that this is not known yet. Such a node has won when it beats, which it does before it serves. Without
-    data it gives up at the predecessor's next beat. `lineage` and `revision` are those of the node itself, because the
+    None means that this is not known yet. Such a node beats before it serves; until then its generation has no data,
+    and it gives up at the predecessor's next beat. `lineage` and `revision` are those of the node itself, because the
     files of `own` can be deleted.
     """
     is_founder = revision <= 1 and not own.points and [each.origin for each in lineage] == [Origin.FOUNDING]

@@ -41,7 +41,7 @@ from backup.catalog import About, History
 from backup.names import Generation, Point
 from backup.reading import open_archive
 from backup.replay import finish, store_hash_slices
-from backup.succession import BEAT_MS, Claim, await_claim, renewing
+from backup.succession import BEAT_MS, Claim, await_claim, renewing, withdraw
 from commands.backup import END, Chosen, Identities, Source, To, revision_by_clock
 from commands.command import Command
 from commands.pki.ended import add_ended, committed_ended
@@ -354,24 +354,24 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         beats=True,
         is_successor=True,
     )
+    claim.clear_attempts()
     archive.write_note(generation, "seen", configuration.voters[0])
     archive.write_about(History(generation, []), about)
     with closing(RocksEngine(work, STORE_DIR, node.config.storage, read_only=True)) as engine:
         point, hashed = Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
         pieces = archive.write_copy(catalog, generation, PosixDisk(work), engine.files(), point, hashed, now_ms)
-        is_written = all(claim.holds() for _ in pieces)  # without its manifest, what stays of it stops nobody
-    if not is_written or not _holds_at_last(claim):  # after the copy, for which a predecessor looks after its note
+        is_written = all(claim.holds() for _ in pieces)
+    if not is_written or not _wins_at_last(claim, generation):
         with suppress(BucketFailed):
-            for file in archive.catalog(generation.cluster).histories[generation].files:
-                archive.delete(file)
+            withdraw(archive, archive.catalog(generation.cluster).histories.get(generation) or History(generation, []))
         raise StartRefused("its predecessor has returned, and writes to the backup again")
 
 
-def _holds_at_last(claim: Claim) -> bool:
-    """Ask until the bucket answers. A complete copy keeps a predecessor waiting, so it must serve or be deleted."""
+def _wins_at_last(claim: Claim, generation: Generation) -> bool:
+    """Ask until the bucket answers. A beat stops a predecessor, so this node must serve or take that back."""
     while True:
         try:
-            return claim.holds()
+            return claim.wins(generation)
         except BucketFailed as error:
             structlog.get_logger().warning("restore_waits", actor="supervisor", reason=str(error))
             time.sleep(1)

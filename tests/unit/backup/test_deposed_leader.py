@@ -383,6 +383,7 @@ def test_leader_notes_a_drill_without_waiting_for_its_minute(origin: Origin, eve
         leader.store.archive.write_note(GENERATION, "wanted", 1)
     leader.run(7000)
     leader.store.branch(origin, 1000, is_successor="successor" in event)
+    leader.store.archive.write_note(leader.store.generation, "seen", 0)
     leader._now = Millis(leader._now + 20_000 * ("pause" in event))
     if "suspension" in event:  # only the time of day shows it
         leader.read = leader.read.model_copy(update={"unix_ms": leader.store.now_ms + 60_000})

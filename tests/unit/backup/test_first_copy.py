@@ -1,19 +1,25 @@
 """The copy that a restore at the start uploads before the node serves."""
 
+import itertools
 import shutil
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
+from test_archive import World
 
 from actors.supervisor.data_dir import IDENTITY_FILE
 from backup.archive import Archive
 from backup.bucket import BucketFailed, Directory, open_bucket
+from backup.catalog import Target
+from backup.succession import Claim, replacement_of, withdraw
 from commands.backup import END, Source
-from commands.restore import _holds_at_last, node_of_flags, restore_at_start, restore_from_backup
+from commands.restore import _wins_at_last, node_of_flags, restore_at_start, restore_from_backup
 from config.cluster import StorageConfig
+from protocol.timeline import Origin
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.recorder import GENERATION, Recorder
@@ -29,13 +35,14 @@ def test_successor_starts_on_a_volume_that_takes_only_the_log(tmp_path: Path, mo
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**10, free=4 * 10**8))
     node = node_of_flags({"name": "n1", "data-dir": tmp_path / "n1", "backup-url": url})
     claim = Mock(next_generation=lambda _unix_ms: GENERATION.began_ms + 1)
+    claim.wins = lambda generation: archive.write_note(generation, "seen", 0)
     restore_from_backup(Source(url, END, [], None), node, claim=claim)
     assert [len(each.copies) for each in archive.catalog().histories.values()] == [1, 1]
 
 
 def test_successor_with_a_complete_copy_asks_until_the_bucket_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("commands.restore.time.sleep", Mock())
-    assert not _holds_at_last(Mock(holds=Mock(side_effect=[BucketFailed("503"), BucketFailed("503"), False])))
+    assert not _wins_at_last(Mock(wins=Mock(side_effect=[BucketFailed("503"), BucketFailed("503"), False])), GENERATION)
 
 
 @pytest.mark.slow
@@ -68,3 +75,62 @@ def test_restore_at_the_start_waits_after_a_refused_request(
     restore_at_start(node.config, node.name, node.founding, node.data_dir)
     assert (node.data_dir / IDENTITY_FILE).exists()
     assert [len(each.copies) for each in archive.catalog().with_data()] == [1, 1]
+    assert sum(bool(each.pieces) for each in archive.catalog().histories.values()) == 2, "a failed attempt has none"
+
+
+class Succession:
+    """An only voter is silent, and its successor has uploaded a complete copy."""
+
+    def __init__(self) -> None:
+        self.world = world = World()
+        world.describe(3_600_000, beats=True)
+        self.old, self.lineage = world.generation, world.lineage
+        self.claim = Claim(world.archive, world.history(), 99)
+        world.branch(Origin.RESTORE, 3_600_000, is_successor=True, beats=True)
+
+    def successor(self) -> int | None:
+        catalog = self.world.archive.catalog()
+        return replacement_of(catalog, catalog.histories[self.old], self.lineage, 2)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize(("beats_at", "lists_at"), list(itertools.combinations_with_replacement(range(4), 2)))
+def test_never_both_serve_and_nobody_waits(beats_at: int, lists_at: int, *, is_killed: bool) -> None:
+    """The predecessor returns between the requests of `Claim.wins`, and the successor can die before its beat."""
+    both, steps, found = Succession(), itertools.count(), list[int | None]()
+    archive, generation = both.world.archive, both.world.generation
+
+    def step(request: Callable[..., object] = lambda: None, *arguments: object) -> object:
+        at = next(steps)
+        if at == beats_at:
+            archive.write_note(both.old, "seen", 0)
+        if at == lists_at:
+            found.append(both.successor())
+        return request(*arguments)
+
+    both.claim.holds = partial(step, both.claim.holds)
+    both.claim._archive = Mock(catalog=archive.catalog, write_note=partial(step, archive.write_note))
+    has_won = not is_killed and both.claim.wins(generation)
+    while not found:
+        step()
+    assert found[0] is not None
+    assert not (has_won and found[0] == 0)
+    assert has_won or found[0] == 0 or (beats_at in (1, 2) and lists_at >= 2), "only then do both give way"
+    if not has_won:
+        withdraw(archive, both.world.history())
+        assert both.successor() == 0
+
+
+def test_copy_of_a_successor_that_has_not_beaten_is_no_branch_and_no_loss() -> None:
+    both = Succession()
+    world, attempt = both.world, both.world.generation
+    assert world.archive.catalog().choose(Target()).generation == both.old
+    newer = Claim(world.archive, world.archive.catalog().histories[both.old], 100)
+    both.claim.clear_attempts()
+    assert world.history().pieces, "only the latest claim knows that the others have ended"
+    newer.clear_attempts()
+    assert not world.history().pieces
+    world.copy()  # its manifest arrives late
+    assert world.archive.catalog().choose(Target()).generation == both.old
+    world.archive.write_note(attempt, "seen", 0)
+    assert world.archive.catalog().choose(Target()).generation == attempt
