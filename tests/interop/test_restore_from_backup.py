@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -388,9 +387,8 @@ def test_nothing_is_read_or_restored_by_a_clock_that_the_bucket_contradicts(tmp_
     with contextlib.closing(store.store.engine):
         store.copy()
         store.seconds(40)
+        store.measure(15_000)
     (history,) = archive.catalog().with_data()
-    for log in history.logs:
-        os.utime(tmp_path / "bucket" / log.name, (0, log.last.unix_ms / 1000 - 15))
     middle = history.logs[10].last
     with pytest.raises(
         ArchiveError, match=f"ahead .* give revision {middle.revision + 15} if .* or revision {middle.revision} if"
@@ -401,11 +399,8 @@ def test_nothing_is_read_or_restored_by_a_clock_that_the_bucket_contradicts(tmp_
     to = datetime.fromtimestamp(middle.unix_ms / 1000, UTC).isoformat()
     assert f"give revision {middle.revision + 15} (entry:" in run(restore.app, url, f"--to={to}", *place, status=2)
     run(restore.app, url, f"--to={middle.revision + 15}", *place)
-    for late_s, is_told in ((8, True), (1, False)):
-        for log in history.logs:
-            os.utime(tmp_path / "bucket" / log.name, (0, log.last.unix_ms / 1000 + late_s))
-        plan = run(restore.app, url, f"--to={to}", f"--snapshot={tmp_path / str(late_s)}")
-        assert (f"warning: the cluster's clock was {late_s} s behind" in plan) == is_told
+    archive.delete(*history.notes("clock"))
+    assert "warning: no leader has compared its" in run(restore.app, url, f"--to={to}", f"--snapshot={tmp_path / 'db'}")
 
 
 def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -> None:
