@@ -91,7 +91,8 @@ def _source(settings: FeederSettings, generation: int | None, delay_s: int) -> t
     if generation is None:
         catalog.refuse_possible_drill(history)
     history.base(Target())
-    due = [each.index for each in history.points if not delay_s or (each.unix_ms <= due_ms and not each.is_doubtful)]
+    old = [at for name, at in history.ends.items() if max(at.unix_ms, history.stored_ms[name]) <= due_ms]
+    due = [each.index for each in ([at for at in old if not at.is_doubtful] if delay_s else history.points)]
     index, (cluster, began_ms) = max([history.spans[-1].first.index, *due]), history.generation
     source = Source(settings.url, f"{ENTRY_PREFIX}{index}", list(settings.identities), began_ms)
     source.check_keys()

@@ -109,7 +109,8 @@ class BackupFeeds:
     def make(self, state: SourceState, until_ms: float, *, is_exact: bool = False) -> Feed | None:
         """Return the next feed of entries that the source has made by the Unix time `until_ms`, if there are any.
 
-        For a doubtful time that no due one follows it takes the file's, or with `is_exact` raises `SourceProblem`.
+        The bucket must have had them by then too, because the source's clock can be behind. With `is_exact` only the
+        log's times count, and a doubtful one that no due one follows raises `SourceProblem`.
         """
         position, self.held_ms = Position.of(state), 0
         if position.revision not in (None, state.revision):
@@ -118,14 +119,15 @@ class BackupFeeds:
             return None
         (entries, end, stored_ms, name), unix_ms = self._part, position.unix_ms
         fed: list[SourceEntry] = []
-        size = commands = 0
+        size, commands, latest_ms = 0, 0, self.history.latest_ms(end)
         due = max(
             [0, *(each.index for each in self.history.points if not each.is_doubtful and each.unix_ms <= until_ms)]
         )
         for entry in entries[position.index + 1 - entries[0].index :]:
             is_unknown = has_doubtful_time(entry) and entry.index > due
             made_ms = stored_ms * is_unknown if has_doubtful_time(entry) else time_of(entry) or 0
-            self.held_ms = made_ms * (made_ms > until_ms)
+            due_ms = made_ms if is_exact else max(min(made_ms, latest_ms), stored_ms)
+            self.held_ms = due_ms * (due_ms > until_ms)
             later = [each for each in self.history.points if each.index >= entry.index] if self.held_ms else []
             if is_exact and (is_unknown or any(self.history.latest_ms(each) <= until_ms for each in later)):
                 raise SourceProblem(
@@ -157,7 +159,7 @@ class BackupFeeds:
         if not self._parts:
             return False
         log, part, data = self._parts.popleft()
-        self._part = self.archive.entries(log, part, data), part.last, self._stored_ms, log.name
+        self._part = self.archive.entries(log, part, data), part.last, part.uploaded_ms or self._stored_ms, log.name
         return True
 
 

@@ -175,3 +175,22 @@ def test_leases_go_back_to_etcd_with_their_full_time() -> None:
     for remaining_ms in (30_000, -1):
         assert [record.remaining_ms for _, record in standby.store.leases.all_records()] == [remaining_ms]
         standby.feed(feed_after(standby.state, {}, action="begin"))
+
+
+@pytest.mark.parametrize("error_ms", [0, -600_000, 365 * 86_400_000])
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_delay_counts_from_the_upload_whatever_the_clock_of_the_source_was(error_ms: int, *, is_merged: bool) -> None:
+    """The clock is wrong for one write, which follows a long pause."""
+    standby = Standby(source := World())
+    source.unix_ms, now_ms = None, source.unix_ms + 3_600_000
+    source.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())  # a version with doubts
+    source.unix_ms, source.bucket.unix_ms = now_ms + error_ms, lambda: now_ms
+    source.seconds(1, 0)
+    revision, source.unix_ms, source.bucket.unix_ms = source.store.revision, now_ms, lambda: source.unix_ms
+    source.seconds(5)
+    if is_merged:
+        source.tidy()
+    standby.follow(now_ms - 1)
+    assert standby.store.revision < revision
+    standby.follow(now_ms + 2000)
+    assert standby.store.revision == revision + 2
