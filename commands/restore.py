@@ -37,7 +37,7 @@ from actors.supervisor.data_dir import (
 from actors.supervisor.presence import has_presence
 from backup.archive import THREADS, Archive
 from backup.bucket import BucketFailed, BucketFull, open_bucket
-from backup.catalog import About, History
+from backup.catalog import UNREADABLE, About, ArchiveError, History
 from backup.names import Generation, Point
 from backup.reading import open_archive
 from backup.replay import finish, store_hash_slices
@@ -103,6 +103,8 @@ NODE_DATA: Final = (NODE_FILE_NAMES | {MEMBER_PATH}) - {"fixtures", TIMELINE_FIL
 """What a node does not write before it has data."""
 BEGUN_FILE: Final = "begun"
 """In `RESTORING_DIR`, once this restore writes an identity. Until then any data beside it is somebody else's."""
+READ_ATTEMPTS: Final = 4
+"""Of a restore at the start. A server answers alike for a file that it has lost, and in a bad moment."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
 Result = TypeVar("Result")
@@ -396,9 +398,16 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
             return
         with renewing(claim.renew):
             identities = [Path(backup.identity_file)] if backup.identity_file else []
-            source = Source(backup.url, END, identities, None, founding.cluster)
-            source.print_plan()
-            restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), claim=claim)
+            for attempts_left in reversed(range(READ_ATTEMPTS)):
+                try:
+                    source = Source(backup.url, END, identities, None, founding.cluster)
+                    source.print_plan()
+                    restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), claim=claim)
+                    break
+                except ArchiveError as error:
+                    if not attempts_left or UNREADABLE not in str(error):
+                        raise
+                    pause(BEAT_MS / 1000, str(error))
     except BucketFull:  # that takes a person, and each attempt would leave notes there
         raise
     except BucketFailed as error:

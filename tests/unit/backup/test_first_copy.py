@@ -3,7 +3,7 @@
 import itertools
 import shutil
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from unittest.mock import Mock, patch
@@ -14,7 +14,7 @@ from test_archive import World
 from actors.supervisor.data_dir import IDENTITY_FILE
 from backup.archive import Archive
 from backup.bucket import BucketFailed, Directory, open_bucket
-from backup.catalog import Target
+from backup.catalog import UNREADABLE, ArchiveError, Target
 from backup.succession import Claim, replacement_of, withdraw
 from commands.backup import END, Source
 from commands.restore import _wins_at_last, node_of_flags, restore_at_start, restore_from_backup
@@ -134,3 +134,12 @@ def test_copy_of_a_successor_that_has_not_beaten_is_no_branch_and_no_loss() -> N
     assert world.archive.catalog().choose(Target()).generation == both.old
     world.archive.write_note(attempt, "seen", 0)
     assert world.archive.catalog().choose(Target()).generation == attempt
+
+
+@pytest.mark.parametrize("failures", [3, 4])
+def test_restore_at_the_start_asks_again_for_a_file_that_is_not_delivered(tmp_path: Path, failures: int) -> None:
+    node = node_of_flags({"name": "n1", "data-dir": tmp_path / "n1", "backup-url": tmp_path.as_uri()})
+    restore = Mock(side_effect=[*[ArchiveError(f"piece: {UNREADABLE}")] * failures, Mock(compacted=0)])
+    parts = {"await_claim": Mock(), "Source": Mock(), "time": Mock(), "restore_from_backup": restore}
+    with patch.multiple("commands.restore", **parts), pytest.raises(ArchiveError) if failures > 3 else nullcontext():
+        restore_at_start(node.config, node.name, node.founding, node.data_dir)
