@@ -535,6 +535,23 @@ class Archive:
         """Return the files that were merged into `log`, or else that file itself, each with its stored content."""
         return self._parts_in(log, self.get(log.name))
 
+    def check_written(self, history: History, end: Point) -> None:
+        """Raise `ArchiveError` unless a file ends where the cluster's last upload has. Its time counts unless it is 0.
+
+        A clone keeps the generation, and that of a running machine the term too.
+        """
+        points = list(history.points)
+        for log in [each for each in history.logs if each.level and each.first <= end.index < each.last.index]:
+            try:
+                points += [part.last for part, _ in self.parts(log)]
+            except FileDamaged:  # it was merged again meanwhile
+                points += [end] * (log.last.term >= end.term)
+        if end.index and not any(at[:3] == end[:3] and end.unix_ms in (0, at.unix_ms) for at in points):
+            raise ArchiveError(
+                f"the files here lack entry {end.index} of term {end.term} as the cluster has written it, so they are "
+                "a copy or a clone's; run this where the URL leads to the cluster's own files"
+            )
+
     def _parts_in(self, log: LogFile, data: bytes) -> list[tuple[LogFile, bytes]]:
         if not log.level:
             return [(log, data)]

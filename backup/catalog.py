@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
-from protocol.entries import LOG_START, STEP_MS_MAX, ZONES_MS, LogPosition
+from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import NodeError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers, has_fork
 from protocol.types import Count, Index, Term
@@ -462,14 +462,6 @@ class History:
         if self.unread_about:
             raise ArchiveError(f"{self.unread_about}. If that lasts, {remedy}")
 
-    def check_written(self, end: LogPosition) -> None:
-        """Raise `ArchiveError` if it lacks an entry of its cluster. A clone keeps the generation, but not the term."""
-        if end != LOG_START and not any(point.term == end.term and point.index >= end.index for point in self.points):
-            raise ArchiveError(
-                f"the files here lack entry {end.index} of term {end.term}, which the cluster has written, so they "
-                "are a copy or a clone's; run this where the URL leads to the cluster's own files"
-            )
-
     def check_seen(self) -> None:
         """Raise `ArchiveError` if a member may have written later moments to another place."""
         if self.unread_about:
@@ -754,18 +746,14 @@ class Catalog:
             text += f", {origin}: {how} {parent.generation.began_ms} at entry {child.last_inherited}"
         return f"{text}; it ends with entry {history.end.index}, {point_text(history.end)}"
 
-    def choose_for(self, timeline: int, target: Target, written_ms: int = 0, end: LogPosition = LOG_START) -> History:
+    def choose_for(self, timeline: int, target: Target, written_ms: int = 0) -> History:
         """Return the generation in which the past of a running cluster has `target`. Raises as `choose`.
 
         `written_ms` is the generation that its leader writes here, if any. A rollback keeps the timeline, but not that.
-        `end` is an entry that it has written there, as for `History.check_written`.
         """
         own = self.of_timeline(timeline)
         if written_ms and own and all(each.generation.began_ms != written_ms for each in own):
             raise ArchiveError(f"this cluster's generation {written_ms} has no readable data; give a --generation")
-        for each in own:
-            if each.generation.began_ms == written_ms:
-                each.check_written(end)
         if not own and all(each.about and each.about.lineage for each in self.with_data()):
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"

@@ -9,14 +9,14 @@ from typing import Final
 
 from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
-from backup.catalog import ENTRY_PREFIX, ArchiveError, History, OutOfReach, Target
+from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, OutOfReach, Target
 from backup.clocks import WrongClock, clock_warning, misleading
 from backup.names import Point
 from backup.replay import Replay
 from backup.witnesses import is_needed
 from config.cluster import StorageConfig
 from protocol.documents.history import V2_LEASE
-from protocol.entries import LOG_START, EntryKind, LogPosition
+from protocol.entries import EntryKind
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
@@ -92,7 +92,7 @@ def read_range(
     generation: int | None = None,
     timeline: int = 0,
     written_ms: int = 0,
-    written_end: tuple[int, int] = LOG_START,
+    written_end: Sequence[int] = NOWHERE,
     *,
     may_be_rolled_back: bool = False,
     warn: Callable[[str], object] = str,
@@ -107,10 +107,12 @@ def read_range(
         NodeError: the backup cannot be read, does not have this moment, or shows that the clock was wrong then.
     """
     archive, target = open_archive(url, identity_files), Target.of(to)
-    written = LogPosition._make(written_end)
+    written = Point(*written_end)
     catalog = archive.catalog(None if generation else cluster)
     if timeline and not generation:
-        history = catalog.choose_for(timeline, target, written_ms, written)
+        for own in [each for each in catalog.of_timeline(timeline) if each.generation.began_ms == written_ms]:
+            archive.check_written(own, written)
+        history = catalog.choose_for(timeline, target, written_ms)
     else:
         history = catalog.choose(target, generation)
     with scratch_directory("actd-backup-") as work, replaying(archive, Path(work)) as replay:

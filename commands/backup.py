@@ -7,7 +7,7 @@ environment variables ([backup.md](../backup.md)). For a running cluster, `actdc
 import json
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -201,7 +201,7 @@ class Source:
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
             return RestoredStore(state.revision, state.compacted, store.keys.total, leases, users)
 
-    def verify(self, directory: Path, written: LogPosition = LOG_START, *, every_copy: bool) -> Point:
+    def verify(self, directory: Path, written: Point = NOWHERE, *, every_copy: bool) -> Point:
         """Return the end of the log. If a file fails, ask the cluster for a new copy, which is an alarm there."""
         generation, history = self._history.generation, self._history
         end = self._verify_copies(directory, every_copy=False)
@@ -216,7 +216,7 @@ class Source:
             raise _with_alarm(error, self._archive, generation)
         if history.has_lost_files():
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
-        self._history.check_written(written)  # by the first listing: later merges can hide the end of its term
+        self._archive.check_written(self._history, written)
         for before, after in pairwise(history.spans):
             typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
         return end
@@ -364,11 +364,11 @@ def verify_written(
     generation: int | None,
     directory: Path | None,
     reaches: int,
-    written: tuple[int, int] = LOG_START,
+    written: Sequence[int] = NOWHERE,
     *,
     every_copy: bool,
 ) -> None:
-    """Do as `verify`. `written` is the term and index of an entry that the running cluster has uploaded."""
+    """Do as `verify`. `written` is the `Point` of the running cluster's last upload."""
     try:
         source = Source(url, END, identity, generation, may_be_drill=True)
     except ArchiveError as error:  # the listing alone can show the damage
@@ -381,7 +381,7 @@ def verify_written(
         )
         raise (_with_alarm(error, archive, last) if last and histories[last].damaged else error) from None
     with scratch_directory("actd-backup-", directory) as work:
-        end = source.verify(Path(work), LogPosition._make(written), every_copy=every_copy)
+        end = source.verify(Path(work), Point(*written), every_copy=every_copy)
     if end.revision < reaches:
         raise ArchiveError(f"the files here end with {point_text(end)}, and lack revision {reaches}; make a new copy")
     typer.echo(f"verified: the hashes are those of the cluster, and the log leads to {point_text(end)}")

@@ -72,7 +72,7 @@ def verify(
     """
     state, findings = _backup_of(connection)
     with server_module("commands.backup") as backup:
-        reaches, written = state.to_revision or 0, (state.to_term or 0, state.to_index or 0)
+        reaches, written = state.to_revision or 0, state.end
         backup.verify_written(state.url, identity, _generation(state), None, reaches, written, every_copy=every_copy)
     for finding in findings:
         print_finding(finding)

@@ -27,6 +27,8 @@ from actd.units import duration_text
 from protocol.documents.history import CHANGES_MAX
 
 PLAN_LINES: Final = 10
+_UNKNOWN: Final = 0, (0, 0, 0, 0)
+"""In place of `_last_written`."""
 _COUNTS: Final[dict[Action, str]] = {"restore": "to restore", "revert": "to revert", "delete": "to delete"}
 _LEFT: Final[dict[Action, str]] = {
     "changed": "changed meanwhile, and left alone; --overwrite includes such keys",
@@ -160,7 +162,7 @@ async def _read_backup(
     if not url:
         raise Failure("the history does not reach back that far: name a backup with --backup URL", Exit.REFUSED)
     is_own = timeline and url.rstrip("/") == own_url.rstrip("/")
-    written = await _last_written(client, is_trusted=is_trusted) if is_own and not generation else (0, (0, 0))
+    written = await _last_written(client, is_trusted=is_trusted) if is_own and not generation else _UNKNOWN
     if not client.cluster_id:
         await client.members(linearizable=False)  # a response has it
     note(f"reading the backup at {url}")
@@ -181,18 +183,18 @@ async def _read_backup(
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 
 
-async def _last_written(client: AsyncClient, *, is_trusted: bool) -> tuple[int, tuple[int, int]]:
-    """Return the generation whose files the leader has found to fit its log, and the term and index of their end."""
+async def _last_written(client: AsyncClient, *, is_trusted: bool) -> tuple[int, tuple[int, ...]]:
+    """Return the generation whose files the leader has found to fit its log, and their end."""
     async with Doctor(client) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
     if leader is None or not (began_ms := leader.state.backup.generation):
         problem = "the leader does not answer at its client URL" if leader is None else "the leader has not reached it"
         if is_trusted:
             note(f"nothing shows that these files are not a clone's, because {problem}")
-            return 0, (0, 0)
+            return _UNKNOWN
         remedy = "unless the disks were rolled back or cloned, use --no-rollback"
         raise Failure(f"the backup can have another history than this cluster, and {problem}; {remedy}", Exit.REFUSED)
-    return began_ms, (leader.state.backup.to_term or 0, leader.state.backup.to_index or 0)
+    return began_ms, leader.state.backup.end
 
 
 def _print_plan(plan: Undo, lines: int | None) -> None:

@@ -205,6 +205,12 @@ class BackupProgress(Document):
     pauses_serving: Annotated[bool | None, Gauge("actd_backup_pauses_serving")] = None
     clock_errors: tuple[ClockError, ...] = ()
 
+    @property
+    def end(self) -> tuple[int, int, int, int]:
+        """Index, term, revision and Unix ms of the last upload. The time is 0 if it can be that of the first copy."""
+        to_time = self.to_time if self.to_time != self.from_time else 0
+        return self.to_index or 0, self.to_term or 0, self.to_revision or 0, round((to_time or 0) * 1000)
+
 
 class Disk(Document):
     """The file system of one of the node's directories."""

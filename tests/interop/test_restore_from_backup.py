@@ -409,7 +409,7 @@ def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -
     assert (revision, [pair.key for pair in pairs]) == (7, [b"/k/5", b"/k/6", b"/leased"])
     assert read_range(saved.url, [saved.key], 5, 7, b"/k/5", None, GENERATION.began_ms)[1] == pairs, "of another id"
     with pytest.raises(ArchiveError, match="not uploaded that moment"):  # so the rest can be a clone's
-        read_range(*source, 7, b"", None, None, 0, GENERATION.began_ms, LogPosition(1, 4))
+        read_range(*source, 7, b"", None, None, 0, GENERATION.began_ms, (4, 1, 0, 0))
     with pytest.raises(ArchiveError, match="ends before that"):
         read_range(*source, BEFORE_THE_DELETION.replace(year=2100), b"", None)
 

@@ -811,3 +811,15 @@ def test_pinned_directory_that_is_mounted_over_gets_no_write_and_no_deletion(tmp
         with pytest.raises(BucketFailed, match="mounted over"):
             change()
     assert (root / "file").read_bytes() == b"of the original"
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+@pytest.mark.parametrize("differs", ["", "index", "term", "revision", "unix_ms"])
+def test_files_of_a_clone_lack_the_last_upload_also_in_the_same_term(differs: str, *, is_merged: bool) -> None:
+    world = World()
+    end = world.seconds(9)[3].last
+    if is_merged:
+        world.tidy()
+    assert (end in world.history().points) != is_merged
+    with pytest.raises(ArchiveError, match="a clone's") if differs else nullcontext():
+        world.archive.check_written(world.history(), end._replace(**{differs: 99} if differs else {}))

@@ -261,11 +261,6 @@ def test_a_running_cluster_reads_only_its_own_past() -> None:
         world.archive.catalog().choose_for(parent + 2, Target(revision=2))
     with pytest.raises(ArchiveError, match="has no readable data"):  # it was rolled back, and has begun another one
         world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms + 1)
-    term, index = world.store.term, world.store.applied
-    assert world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms, LogPosition(term, index))
-    for end in (LogPosition(term, index + 1), LogPosition(term + 1, index)):
-        with pytest.raises(ArchiveError, match="a clone's"):
-            world.archive.catalog().choose_for(parent, Target(revision=2), GENERATION.began_ms, end)
     world.branch(Origin.FOUNDING, HOUR_MS)
     for timeline, generation in ((parent, GENERATION), (world.lineage[-1].id, world.generation)):
         assert world.archive.catalog().choose_for(timeline, Target(revision=4)).generation == generation
