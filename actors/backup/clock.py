@@ -15,7 +15,6 @@ from backup.catalog import NOWHERE, History
 from backup.clocks import measurements, wrong_clocks
 from backup.names import Generation, Measurement, Point
 from protocol.documents.status import ClockError
-from protocol.entries import STEP_MS_MAX
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead
 
@@ -23,6 +22,8 @@ PROBE_MS_MAX: Final = 1500
 """A slower request tells too little, and is sent twice."""
 NOISE_MS: Final = 1500
 """A smaller change is not noted. S3 tells whole seconds."""
+OFFSET_NOISE_MS: Final = 500
+"""The readings of the members' time before and after a probe must agree so well."""
 POLL_MS: Final = 50
 REPORTED_MAX: Final = 100
 
@@ -84,8 +85,8 @@ class Clock:
         ahead_ms = began + took_ms // 2 + offset_ms - stored_ms
         if self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS:
             yield from self._catch_up()
-            if self._offset_ms is None or abs(self._offset_ms - offset_ms) > STEP_MS_MAX:
-                return False  # the clock has jumped, or the machine was suspended
+            if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
+                return False  # the clock has jumped, the machine was suspended, or raft's answer has waited
             measured = Measurement(self._since, last := self._last, ahead_ms)
             yield partial(self._archive.write_measurement, generation, measured)
             self._noted_ms = ahead_ms

@@ -88,6 +88,13 @@ def test_late_request_is_no_wrong_clock(fault: str) -> None:
     assert not faults
 
 
+def test_answer_of_raft_that_has_waited_is_no_wrong_clock() -> None:
+    leader = Timed(-2400)
+    leader.wait(500)
+    leader.ahead_ms = -500
+    assert leader.wait(4000) in ([0], [-1])
+
+
 @pytest.mark.parametrize("errors_s", list(itertools.product((0, -30), (0, -30, 30), (0, 30))))
 @pytest.mark.parametrize("writes", [1, 3])
 def test_time_is_exact_or_refused_and_refused_only_near_a_wrong_clock(errors_s: tuple[int, ...], writes: int) -> None:
