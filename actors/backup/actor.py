@@ -167,10 +167,10 @@ class BackupActor:
         """Raft's log has filled since the last round of reads began."""
         self._verified_s, self._has_failed_verification = 0, False
         self._reported: BackupReported | None = None
-        self._handlers: Handlers[[], None] = Handlers()
         self._add_handlers()
 
     def _add_handlers(self) -> None:
+        self._handlers: Handlers[[], None] = Handlers()
         self._handlers.add(LogRead, lambda message: self._tasks.resume("log", message))
         self._handlers.add(BackupCheckpointBuilt, lambda message: self._tasks.resume("upkeep", message))
         self._handlers.add(BackupJobEnded, self._tasks.on_job_ended)
