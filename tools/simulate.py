@@ -122,23 +122,11 @@ def main(
     During the faults, every safety property must hold. Then the faults end, and the cluster must serve again and all
     stores become equal within a time limit. Exit status 1 if a seed fails.
     """
+    modes = {name: is_set for name, is_set in locals().items() if name in MODES}
     options = Options(
+        **modes,
         core=core or member_requests,
         member_requests=member_requests,
-        leases=leases,
-        watches=watches,
-        v2=v2,
-        auth=auth,
-        members=members,
-        bursts=bursts,
-        upgrades=upgrades,
-        spares=spares,
-        repair=repair,
-        timelines=timelines,
-        rollbacks=rollbacks,
-        backup=backup,
-        shared_backup=shared_backup,
-        overload=overload,
         nodes=nodes,
         clients=clients,
         ticks=ticks,
