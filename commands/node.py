@@ -104,7 +104,7 @@ def start_node(arguments: Sequence[str]) -> int:
         options = TakeoverOptions(node.force_new_cluster, with_v2)
         if failure := take_over_in_child(etcd_directory, node.config, options, systemd):
             return refuse(failure, EXIT_REFUSED)
-    return run(node, settings, systemd)
+    return run(node, settings, systemd, keeper)
 
 
 def settings_of(arguments: Sequence[str]) -> Settings:
@@ -229,7 +229,7 @@ def erase_keys(settings: Settings, data_dir: Path) -> None:
         get_logger().error("authorities_kept", reason=str(error), remedy=remedy)
 
 
-def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
+def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper | None") -> int:
     """Run the node until it is stopped or fails. Return the exit status."""
     log = get_logger()
     for event, fields in settings.warnings:
@@ -255,6 +255,8 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier) -> int:
     supervisor.note_listed(node.listed_urls)
     supervisor.restore = restore_at_start
     supervisor.on_removed = lambda: erase_keys(settings, node.data_dir)
+    if keeper is not None:
+        supervisor.check_data = keeper.check_not_rolled_back
     status = supervisor.run()
     for stream in (sys.stdout, sys.stderr):
         stream.flush()

@@ -161,6 +161,8 @@ class Supervisor:
         """Is called, also in a child process, before the node ends because an operator has removed its member."""
         self.restore: Callable[[ClusterConfig, str, InitialCluster, Path], None] | None = None
         """Makes the directory of the named node from the backup. The owner sets it, because that is a tool's work."""
+        self.check_data: Callable[[], None] = lambda: None
+        """Is called when the directory has its data, whatever has made that, and can raise `StartRefused`."""
         self._cluster_of_flags = self._directory.founding.cluster
         self._failure = ""
         self._signal_read, self._signal_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -204,6 +206,7 @@ class Supervisor:
             self._open_directory()
         except Damaged as damaged:
             return damaged
+        self.check_data()
         self._directory.guard_member_path()
         self._make_peer_certificate()
         self._start_group()

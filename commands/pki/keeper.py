@@ -109,6 +109,13 @@ class Keeper:
         finally:
             os._exit(EXIT_FAILED)
 
+    def check_not_rolled_back(self) -> None:
+        """Raise `StartRefused` if the data is newer than the keys. A takeover or a restore can have just made it."""
+        try:
+            self._node.check_not_rolled_back()
+        except ConfigError as error:
+            raise StartRefused(str(error)) from error
+
     def _run(self) -> NoReturn:
         node = self._node
         self._renew()  # first, so that it also happens if the port is taken

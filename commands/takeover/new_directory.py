@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR, TIMELINE_FILE, DataDirectory
+from actors.supervisor.data_dir import ENDED_FILE, IDENTITY_FILE, NESTED_DIR, TIMELINE_FILE, DataDirectory
 from commands.restore import check_digest, has_digest, restored_lineage, write_directory, write_restored
 from commands.takeover.etcd_directory import (
     DATABASE,
@@ -295,7 +295,7 @@ def _move_up(directory: Path) -> None:
     """Move a complete node from its subdirectory to the data directory."""
     complete, disk = directory / COMPLETE_DIR, PosixDisk(directory)
     disk.sync_dir(".")
-    for name in (WAL_DIR, STORE_DIR, LOG_END_FILE, IDENTITY_FILE):
+    for name in (WAL_DIR, STORE_DIR, LOG_END_FILE, ENDED_FILE, IDENTITY_FILE):
         if name == IDENTITY_FILE:
             disk.sync_dir(".")
         if (complete / name).exists():

@@ -466,6 +466,31 @@ def test_restored_data_refuses_the_keys_from_before_its_rotation(machines: Machi
 
 
 @pytest.mark.long
+@pytest.mark.needs("etcdctl")
+def test_start_refuses_keys_that_are_older_than_the_data_of_its_takeover(tmp_path: Path) -> None:
+    machines = Machines(tmp_path)
+    node = machines.nodes[0]
+    try:
+        machines.run(0, "init", *machines.address(0))
+        machines.wait_until_ready()
+        shutil.copytree(node.pki, tmp_path / "pki")
+        command(rotate.app, "--grace=0s", machines.recipients(), f"--dir={node.path}")
+        subprocess.run(["sh", "-ec", f". {node.root.variables}; etcdctl snapshot save {tmp_path}/saved"], check=True)
+        machines.kill()
+        shutil.rmtree(node.data)
+        shutil.copytree(tmp_path / "pki", node.pki, dirs_exist_ok=True)
+        name, url = node.member().name, node.member().peer_urls[0]
+        flags = f"--name={name}", f"--initial-cluster={name}={url}", f"--initial-advertise-peer-urls={url}"
+        restoring = ["etcdctl", "snapshot", "restore", f"{tmp_path}/saved", f"--data-dir={node.data}", *flags]
+        subprocess.run(restoring, check=True)
+        started = machines.run(0, "start")
+        wait_until(lambda: started.poll() is not None, WAIT_S, lambda: started.log)
+        assert "older than this node's data" in started.log
+    finally:
+        machines.kill()
+
+
+@pytest.mark.long
 def test_member_that_has_stopped_for_a_missed_rotation_votes_once_it_has_joined(tmp_path: Path) -> None:
     with founded(tmp_path, "365d") as machines:
         first, node, _ = machines.nodes
