@@ -10,7 +10,7 @@ only when a newer copy of all its parts is durable.
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -148,10 +148,16 @@ def move_aside(
     return kept
 
 
-def delete_behind(disk: Disk) -> None:
-    """Delete the stores that were only behind, and are not marked."""
-    for folder in kept_folders(disk).values():
-        if disk.exists(f"{folder}/{BEHIND_FILE}") and not _is_marked(disk, folder):
+def behind_folders(disk: Disk) -> list[str]:
+    """Return the folders of the stores that were only behind, and are not marked; the oldest first."""
+    folders = kept_folders(disk).values()
+    return [each for each in folders if disk.exists(f"{each}/{BEHIND_FILE}") and not _is_marked(disk, each)]
+
+
+def delete_behind(disk: Disk, spared: Collection[str] = ()) -> None:
+    """Delete the `behind_folders`, except those `spared`."""
+    for folder in behind_folders(disk):
+        if folder not in spared:
             disk.rename(folder, f"{STAGE_DIR}/{folder}")  # a start deletes what a crash leaves there
             disk.remove_tree(f"{STAGE_DIR}/{folder}")
 

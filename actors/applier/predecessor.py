@@ -33,6 +33,7 @@ from storage.kept_data import (
     BEHIND_FILE,
     LOGGED_FILE,
     Unshared,
+    behind_folders,
     delete_behind,
     kept_folders,
     read_mark,
@@ -101,15 +102,20 @@ class Predecessor:
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
-        if spare_bytes <= margin_bytes(store.state().size):
+        # The old store is about as large. If the alarm comes without it too, or not with it, it is compared first.
+        if -(size := store.state().size) < spare_bytes <= margin_bytes(size):
             with suppress(DiskFailed):
                 delete_behind(self._disk)
         folder = self._folder()
         store.is_unconfirmed = (bool(folder) and not self._was_behind(folder)) or self._is_held()
-        if folder:
-            self._slices = self._compare(folder, store.engine)
-            if (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
-                self.note_only_witness()  # after a recovery all other stores are copies of one
+        # A second snapshot can come before the comparison with the first has ended.
+        if folders := [*dict.fromkeys(filter(None, (folder, *self._uncompared())))]:
+            self._slices = self._compare_all(folders, store.engine)
+        if folder and (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
+            self.note_only_witness()  # after a recovery all other stores are copies of one
+
+    def _uncompared(self) -> list[str]:
+        return [*filter(self._awaits, behind_folders(self._disk))]
 
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
@@ -170,6 +176,10 @@ class Predecessor:
         self._slices, verify, self._verify = None, self._verify, None
         return self.confirm(store, verify) if verify else []
 
+    def _compare_all(self, folders: list[str], copy: Engine) -> Generator[list[Effect], None, None]:
+        for folder in folders:
+            yield from self._compare(folder, copy)
+
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
         what = failure = ""
@@ -196,7 +206,7 @@ class Predecessor:
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
             if self._disk.exists(logged := f"{folder}/{LOGGED_FILE}"):
                 self._disk.remove(logged)
-            delete_behind(self._disk)
+            delete_behind(self._disk, spared=self._uncompared())
         if what:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:

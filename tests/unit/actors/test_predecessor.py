@@ -197,17 +197,22 @@ def test_copy_that_has_caught_up_before_the_end_of_the_old_log_has_another_histo
     assert (tmp_path / KEPT / LOGGED_FILE).exists() != is_marked, "until then each start goes on with it"
 
 
+@pytest.mark.parametrize("snapshots", [1, 2])
 @pytest.mark.parametrize("key", ["acknowledged", "after the rollback"])
-def test_store_that_was_only_behind_is_compared_before_it_is_deleted(tmp_path: Path, key: str) -> None:
+def test_store_that_was_only_behind_is_compared_before_it_is_deleted(tmp_path: Path, key: str, snapshots: int) -> None:
     """Members that resume with their memory stay in their term, and a compaction has deleted the times."""
     store_with(tmp_path, f"{KEPT}/store", [put("acknowledged", "")]).engine.close()
     (tmp_path / KEPT / BEHIND_FILE).touch()
     (tmp_path / STAGE_DIR).mkdir()
+    if snapshots > 1:
+        store_with(tmp_path, "damaged.2/store", [put(key, "")]).engine.close()
+        (tmp_path / "damaged.2" / BEHIND_FILE).touch()
     copy = store_with(tmp_path, "store", [put(key, ""), put("later", ""), compact(303)])
     while copy.compacting:
         copy.compact_step(1000)
     with closing(copy.engine):
         assert bool(compare(tmp_path, copy)) == (tmp_path / KEPT).exists() == (key != "acknowledged")
+    assert not (tmp_path / "damaged.2").exists()
 
 
 def test_revision_that_a_restore_has_raised_contradicts_nothing(tmp_path: Path) -> None:
