@@ -1,22 +1,28 @@
-"""Compares the clock of this machine with those of the voters, before a time of the one is asked of the others."""
+"""Compares the clock of this machine and that of the backup's bucket with the voters', before a time is asked."""
 
+import asyncio
 import contextlib
 import statistics
 import time
 from datetime import UTC, datetime, timedelta
+from typing import Final
 
 from actd.aio import AsyncClient
 from actd.doctor import Doctor
 from actd.doctor.reading import CLOCK_SKEW_S, clock_ahead_s
 from actd.errors import ActdError, Compacted, DoubtfulTime
 from actd.units import duration_text
-from protocol.documents.status import ClockError
+from protocol.documents.status import BackupProgress, ClockError
+
+MEASURING_S: Final = 5.0
+POLL_S: Final = 0.25
 
 
-async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> None:
-    """Raise `DoubtfulTime` if `moment` means another revision by this machine's clock than by the cluster's.
+async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> bool:
+    """Raise `DoubtfulTime` if `moment` means another revision by the cluster's clock than by this one or its bucket's.
 
     None is a moment of another history, for which the clocks must agree. If it `is_for_writing`, they must be known.
+    Return False if there is a backup, and it is younger than `moment`.
     """
     asked_time, state, reason = time.time(), None, "release 0.3 does not tell it"
     try:
@@ -30,7 +36,7 @@ async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_w
                     moment or datetime.now(UTC)
                 )  # raises the better error at etcd, which has no times
             raise DoubtfulTime(0, 0, f"the cluster's clock is unknown ({reason}); give a revision")
-        return
+        return True
     own_s = clock_ahead_s(state, asked_time)
     members = await client.members(linearizable=False) if state.links else ()
     learners = {f"{each.id:x}" for each in members if each.is_learner}
@@ -42,6 +48,9 @@ async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_w
     for ahead_s in sorted({statistics.median_low(clocks_s), statistics.median_high(clocks_s)}):  # two are no majority
         if abs(ahead_s) > CLOCK_SKEW_S:
             await _check_clock(client, moment, ahead_s)
+    if moment is None or state.backup_settings is None:
+        return True
+    return await check_measured_clocks(client, moment, is_for_writing=is_for_writing)
 
 
 async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: float) -> None:
@@ -57,34 +66,51 @@ async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: fl
     raise DoubtfulTime(min(own, theirs), max(own, theirs), text)
 
 
-async def check_measured_clocks(client: AsyncClient, moment: datetime) -> bool:
-    """Raise `DoubtfulTime` if the clock of the backup's bucket gives a time of the history another revision.
-
-    Return False if there is a backup, and its leader does not tell what was measured. The rule is `backup.clocks`'s.
-    """
-    state = await client.member_status()
-    if state.backup_settings is None:
+async def check_measured_clocks(client: AsyncClient, moment: datetime, *, is_for_writing: bool) -> bool:
+    """Do the part of `check_clocks` for the bucket, by the rule of `backup.clocks`. A new leader gets `MEASURING_S`."""
+    give_up_at = time.monotonic() + MEASURING_S * is_for_writing
+    while not _has_measured(backup := await _progress(client)) and time.monotonic() < give_up_at:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_S)
+    errors = [each for each in backup.clock_errors if each.ahead_s or each.last or is_for_writing]
+    if not (errors or is_for_writing):
         return True
-    if not state.is_leader:
-        async with Doctor(client) as doctor:
-            leader = (await doctor.read(with_clients=False)).leader
-        state = leader.state if leader else state
     with contextlib.suppress(Compacted):  # then the backup is read, and tells it
         found = await client.revision_at(moment)
-        for error in state.backup.clock_errors:
+        if backup.generation is None and is_for_writing:
+            reason = "the leader does not answer at its client URL, or has not reached the backup's bucket"
+            text = f"nothing confirms the cluster's clock, because {reason}; give a revision. By that clock it is"
+            raise DoubtfulTime(found, found, f"{text} {found}")
+        for error in errors:
             await _check_measured_clock(client, moment, found, error)
-    return state.backup.generation is not None
+        return found >= (backup.from_revision or 0)
+    return True
+
+
+async def _progress(client: AsyncClient) -> BackupProgress:
+    """Return the leader's; an empty one if that does not answer."""
+    if (state := await client.member_status()).is_leader:
+        return state.backup
+    async with Doctor(client) as doctor:
+        leader = (await doctor.read(with_clients=False)).leader
+    return leader.state.backup if leader else BackupProgress()
+
+
+def _has_measured(backup: BackupProgress) -> bool:
+    return backup.generation is not None and all(each.ahead_s or each.last for each in backup.clock_errors)
 
 
 async def _check_measured_clock(client: AsyncClient, moment: datetime, found: int, error: ClockError) -> None:
-    after, last = int(error.after), int(error.last or (await client.status()).revision)
+    after, last = max(int(error.after), 1), int(error.last or (await client.status()).revision)
     if not after <= found <= last:
         return
-    other = last if error.ahead_s > 0 else after
-    with contextlib.suppress(Compacted, DoubtfulTime):
-        other = min(max(await client.revision_at(moment + timedelta(seconds=error.ahead_s)), after), last)
-    if other != found:
-        first, last = sorted((found, other))
+    reason = "a leader has not compared its clock with that of the backup's bucket"
+    if error.ahead_s:
+        other = last if error.ahead_s > 0 else after
+        with contextlib.suppress(Compacted, DoubtfulTime):
+            other = min(max(await client.revision_at(moment + timedelta(seconds=error.ahead_s)), after), last)
+        after, last = sorted((found, other))
         differs = f"{duration_text(abs(error.ahead_s))} {'ahead of' if error.ahead_s > 0 else 'behind'}"
-        text = f"the cluster's clock was {differs} that of the backup's bucket then; give one of the revisions from"
-        raise DoubtfulTime(first, last, f"{text} {first} to {last}. By the cluster's clock it is {found}")
+        reason = f"the cluster's clock was {differs} that of the backup's bucket"
+    if after != last:
+        text = f"{reason} then; give one of the revisions from {after} to {last}. By the cluster's clock it is {found}"
+        raise DoubtfulTime(after, last, text)

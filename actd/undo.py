@@ -20,7 +20,7 @@ import msgpack
 
 from actd.aio import AsyncClient
 from actd.calls import Call, Key, prefix_range
-from actd.clocks import check_clocks, check_measured_clocks
+from actd.clocks import check_clocks
 from actd.errors import Compacted, LeaseNotFound, TooLarge, Unsupported
 from actd.moments import Moment
 from actd.results import KeyValue
@@ -87,7 +87,7 @@ class Undo:
     may_revive: bool = field(default=False, init=False)
     """The history does not tell whether a key that the plan restores was made and deleted again meanwhile."""
     lacks_witness: bool = field(default=False, init=False)
-    """The leader has not told how its clock was against that of the backup's bucket."""
+    """The time is from before the backup, whose bucket is a witness of the clock."""
     written: int = field(default=0, init=False)
     """The number of steps that `apply` has done so far."""
 
@@ -123,8 +123,8 @@ class Undo:
                 or than that of the backup's bucket.
         """
         if isinstance(moment, datetime):
-            await check_clocks(self.client, None if self.only_backup else moment, is_for_writing=True)
-            self.lacks_witness = not self.only_backup and not await check_measured_clocks(self.client, moment)
+            own = None if self.only_backup else moment
+            self.lacks_witness = not await check_clocks(self.client, own, is_for_writing=True)
         compared, batch = 0, []
         async for key, old, now in _joined(self._pairs_at(moment), self._present()):
             batch += [(key, old, now)] * (old != now)

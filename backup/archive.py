@@ -46,7 +46,7 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd as zstd
 
-NoteKind = Literal["seen", "wanted", "damaged", "refuted", "cut", "late", "probe"]
+NoteKind = Literal["seen", "wanted", "damaged", "refuted", "cut", "late", "probe", "withdrawn"]
 
 PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10

@@ -550,6 +550,7 @@ def _is_attempt(files: list[File], listing: Listing) -> bool:
     notes = [file for file in files if isinstance(file, Note)]
     abouts = [each for note in notes if isinstance(each := listing.contents.get(note.name), About)]
     has_beaten = any((note.kind, note.number) == ("seen", 0) for note in notes)
+    has_beaten &= not any(note.kind == "withdrawn" for note in notes)
     has_run = has_beaten or any(isinstance(file, LogFile) for file in files)
     return bool(abouts) and all(each.is_successor and not each.copied for each in abouts) and not has_run
 

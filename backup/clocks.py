@@ -1,9 +1,11 @@
 """What the leaders of a generation have measured of their clocks against the bucket's (`actors.backup.clock`). No IO.
 
 Entries were made in their order. So a time has found the right one unless that was stamped too early, or the next one
-too late, and only the clocks of these two matter.
+too late, and only the clocks of these two matter. One that was not measured can have had any time.
 """
 
+from bisect import bisect_right
+from itertools import pairwise
 from typing import NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
@@ -16,10 +18,13 @@ class WrongClock(NamedTuple):
 
     after: Point
     last: Point | None
-    ahead_ms: int
+    ahead_ms: int | None
+    """None: it was not measured."""
 
     @property
     def text(self) -> str:
+        if self.ahead_ms is None:
+            return "a leader has not compared its clock with the bucket's then"
         differs = f"{round(abs(self.ahead_ms) / 1000)} s {'ahead of' if self.ahead_ms > 0 else 'behind'}"
         return f"the cluster's clock was {differs} the bucket's then"
 
@@ -33,18 +38,28 @@ def measurements(history: History) -> list[Measurement]:
     return [note.measurement for note in history.notes("clock") if note.measurement]
 
 
+def unmeasured(history: History) -> list[Measurement]:
+    """Return the files with writes that end in a term without a note. Before the first note, that is release 0.3."""
+    terms = {each.at.term for each in measurements(history)}
+    first = min(terms, default=history.end.term)
+    pairs = [(before, at) for before, at in pairwise(history.points) if at.revision > before.revision]
+    return [Measurement(before, at, None) for before, at in pairs if at.term > first and at.term not in terms]
+
+
 def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
     """Between two measurements the clock can have been that of either."""
-    ends = sorted(each.at for each in measured)
-    return [
-        WrongClock(each.since, next((end for end in ends if end.index > each.at.index), None), each.ahead_ms)
-        for each in measured
-        if abs(each.ahead_ms) > STEP_MS_MAX
-    ]
+    ends = sorted(each.at for each in measured if each.ahead_ms is not None)
+
+    def last_of(each: Measurement) -> Point | None:
+        later = bisect_right(ends, each.at.index, key=lambda end: end.index)
+        return each.at if each.ahead_ms is None else next(iter(ends[later : later + 1]), None)
+
+    wrong = [each for each in measured if each.ahead_ms is None or abs(each.ahead_ms) > STEP_MS_MAX]
+    return [WrongClock(each.since, last_of(each), each.ahead_ms) for each in wrong]
 
 
 def misleading(history: History, first: Point, last: Point) -> list[WrongClock]:
-    return [each for each in wrong_clocks(measurements(history)) if each.can_mislead(first, last)]
+    return [each for each in wrong_clocks(measurements(history) + unmeasured(history)) if each.can_mislead(first, last)]
 
 
 def _around(history: History, unix_ms: int) -> tuple[Point, Point]:
@@ -60,10 +75,10 @@ def clock_error_text(history: History, target: Target) -> str:
 
 
 def clock_warning(history: History, target: Target) -> str:
-    """Return why nothing confirms the clock at a time; "" if it was measured."""
+    """Return why nothing confirms the clock at a time, as in a backup of release 0.3; "" if a leader has measured."""
     if target.unix_ms is None:
         return ""
-    terms = {at.term for at in _around(history, target.unix_ms) if at != NOWHERE}
-    if terms <= {each.at.term for each in measurements(history)}:
+    terms = [at.term for at in _around(history, target.unix_ms) if at != NOWHERE]
+    if any(each.at.term <= min(terms, default=each.at.term) for each in measurements(history)):
         return ""
     return "no leader has compared its clock with the bucket's then, so --to is right only if that clock was"

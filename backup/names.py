@@ -36,13 +36,13 @@ _TIME: Final = "([0-9]{1,14})"
 _POINT: Final = rf"{_NUMBER}-t{_NUMBER}-r{_NUMBER}-{_TIME}(?:d{_NUMBER})?"
 _NAME: Final = re.compile(rf"{FORMAT_DIR}/([0-9a-f]{{16}})/(0|[1-9][0-9]{{0,13}})/(.*)-{_NUMBER}-[0-9a-f]{{8}}(\..*)")
 FOLDER: Final = re.compile(
-    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|refuted|cut|late|clock|probe))?)?"
+    rf"{FORMAT_DIR}/[0-9a-f]{{16}}(/[0-9]+(/(log|copies|pieces|about|seen|wanted|damaged|refuted|cut|late|clock|probe|withdrawn))?)?"
 )
 _LOG: Final = re.compile(rf"log/{_NUMBER}-{_POINT}")
 _COPY: Final = re.compile(rf"copies/{_POINT}-{_TIME}")
 _PIECE: Final = re.compile(rf"pieces/{_NUMBER}-([0-9a-f]+)")
-_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|refuted|cut|late|probe)/([0-9]{1,20})")
-_CLOCK: Final = re.compile(rf"clock/{_POINT}-{_POINT}-(ahead|behind){_NUMBER}")
+_NOTE: Final = re.compile(r"(about|seen|wanted|damaged|refuted|cut|late|probe|withdrawn)/([0-9]{1,20})")
+_CLOCK: Final = re.compile(rf"clock/{_POINT}-{_POINT}-(ahead|behind|unknown){_NUMBER}")
 
 
 class Point(NamedTuple):
@@ -115,11 +115,13 @@ class Measurement(NamedTuple):
 
     since: Point
     at: Point
-    ahead_ms: int
+    ahead_ms: int | None
+    """None: it has found writes between the two whose leader has never measured."""
 
     @property
     def text(self) -> str:
-        return f"{self.since.text}-{self.at.text}-{'behind' if self.ahead_ms < 0 else 'ahead'}{abs(self.ahead_ms)}"
+        side = "unknown" if self.ahead_ms is None else "behind" if self.ahead_ms < 0 else "ahead"
+        return f"{self.since.text}-{self.at.text}-{side}{abs(self.ahead_ms or 0)}"
 
 
 class Note(NamedTuple):
@@ -130,7 +132,8 @@ class Note(NamedTuple):
     `refuted` has the index of a copy that differs from the copy before it and the log.
     `cut` has the index after a gap in the log: an end before that is not the cluster's. `late` has an entry for
     which a follower has waited in vain, so the leader may write to another place.
-    `clock` has a `measurement` and its index, and a `probe` exists only during one.
+    `clock` has a `measurement` and its index, and a `probe` exists only during one. `withdrawn` takes back the beat
+    of a successor that has given up.
     """
 
     name: str
@@ -187,7 +190,6 @@ def _file(name: str, size: int, stem: str, suffix: str) -> File | None:
     if suffix == MANIFEST and (found := _CLOCK.fullmatch(stem)):
         *points, side, error_ms = found.groups("0")
         since, at = Point(*map(int, points[:5])), Point(*map(int, points[5:]))
-        return Note(
-            name, size, "clock", at.index, Measurement(since, at, int(error_ms) * (1 if side == "ahead" else -1))
-        )
+        ahead_ms = {"ahead": int(error_ms), "behind": -int(error_ms)}.get(side)
+        return Note(name, size, "clock", at.index, Measurement(since, at, ahead_ms))
     return None

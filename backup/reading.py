@@ -63,11 +63,16 @@ def _check_against(
     def moment(point: Point) -> str:
         return f"revision {point.revision}" + f" ({ENTRY_PREFIX}{point.index})" * (not is_for_keys)
 
-    first, last = (found, clock.last or history.end) if clock.ahead_ms > 0 else (clock.after, found)
+    first = found if (clock.ahead_ms or 0) > 0 else clock.after
+    last = found if (clock.ahead_ms or 0) < 0 else clock.last or history.end
     choice = (
-        f"one of the revisions from {first.revision} to {last.revision}; it is {moment(found)} only if the time is by "
-        "the cluster's clock"
+        f"one of the revisions from {max(first.revision, 1)} to {last.revision}; it is {moment(found)} only if the "
+        "time is by the cluster's clock"
     )
+    if clock.ahead_ms is None:
+        if first.index <= found.index <= last.index:
+            raise ArchiveError(f"{clock.text}; give {choice}")
+        return
     is_bounded = clock.last is not None or clock.ahead_ms < 0  # otherwise writes after the end can be missing
     with suppress(ArchiveError):
         other = replay.point_at(history.generation, Target(unix_ms=unix_ms + clock.ahead_ms))

@@ -97,6 +97,10 @@ class Claim:
         self._archive.write_note(generation, "seen", 0)
         return self.holds()
 
+    def give_up(self, generation: Generation) -> None:
+        """Take back a beat, also one that is still on its way. That is a write, because deleting can be forbidden."""
+        self._archive.write_note(generation, "withdrawn", 0)
+
     def clear_attempts(self) -> None:
         """Delete the copies of earlier attempts, which can take the room for this one. This claim has ended theirs."""
         histories = self._archive.catalog(self._history.generation.cluster).histories.values()

@@ -330,7 +330,7 @@ def restore_from_backup(
         mark = LogMark(state.applied, state.term, configuration.encode(), "")
         with with_log(directory, node.config.storage, state.term, mark):
             (work / STORE_DIR).rename(target / STORE_DIR)
-        # Last of all: with it, the backup shows the data of a volume that comes late as succeeded.
+        # Last of all: with its beat, the backup shows the data of a volume that comes late as succeeded.
         _check_held(target, node.data_dir)
         if claim is not None:
             _save_first_copy(node, target, configuration, claim)
@@ -363,17 +363,20 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         point, hashed = Point.of(unpack_state(engine.get(STATE_KEY))), finish(store_hash_slices(engine))
         pieces = archive.write_copy(catalog, generation, PosixDisk(work), engine.files(), point, hashed, now_ms)
         is_written = all(claim.holds() for _ in pieces)
-    if not is_written or not _wins_at_last(claim, generation):
+    _check_held(work, node.data_dir)  # also after the copy, which can take long
+    if not is_written or not _at_last(claim.wins, generation):
+        if is_written:
+            _at_last(claim.give_up, generation)
         with suppress(BucketFailed):
             withdraw(archive, archive.catalog(generation.cluster).histories.get(generation) or History(generation, []))
         raise StartRefused("its predecessor has returned, and writes to the backup again")
 
 
-def _wins_at_last(claim: Claim, generation: Generation) -> bool:
+def _at_last(request: Callable[[Generation], Result], generation: Generation) -> Result:
     """Ask until the bucket answers. A beat stops a predecessor, so this node must serve or take that back."""
     while True:
         try:
-            return claim.wins(generation)
+            return request(generation)
         except BucketFailed as error:
             structlog.get_logger().warning("restore_waits", actor="supervisor", reason=str(error))
             time.sleep(1)

@@ -207,7 +207,7 @@ def _print_plan(plan: Undo, lines: int | None) -> None:
         if plan.counts[action]:
             print_line(f"{counted(plan.counts[action])} {text}")
     if plan.lacks_witness:
-        note("warning: no leader tells how the clock was against the bucket's, so the time is right only if that was")
+        note("warning: that time is from before the backup, so it is right only if the cluster's clock was")
     if plan.may_revive and plan.counts["restore"]:
         note("the history does not show whether keys to restore were made and deleted again since; look through them")
 

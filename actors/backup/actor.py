@@ -114,11 +114,11 @@ class BackupActor:
         self._archive, self._disk, self._open_engine = archive, disk, open_engine
         self._tasks, self.space = Tasks(), Space(disk)
         self._beats = Beats(self._tasks, archive, config.url, pace.log_ms)
-        self._clock = Clock(self._tasks, archive, pace.log_ms, pace.tidy_ms)
         self._checkpoint, self._member = str(arguments["name"]), member
         self._generation = Generation(cluster, int(str(arguments.get("check", 0))))
         self._revision_to_see, self._is_overdue = int(str(arguments.get("revision", 0))), arguments.get("is_overdue")
         self._term, self._known_index = (int(str(arguments.get(key, 0))) for key in ("term", "inherited"))
+        self._clock = Clock(self._tasks, archive, self._term, pace.log_ms, pace.tidy_ms)
         self._sent: set[Point] = set()
         """After that index, the ends of all files that this actor has tried to write."""
         self._has_met_clone, self._skipped = False, 0
@@ -315,7 +315,7 @@ class BackupActor:
             return
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
-        self._clock.start(self._history(catalog), self._end, lambda: self._is_held)
+        self._clock.start(catalog, self._history(catalog), self._end, lambda: self._is_held)
         self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
             self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)
@@ -340,7 +340,7 @@ class BackupActor:
             if read.is_cut or not self._has_matched:
                 self._served = self._end.index
             self._has_matched, self._served = True, max(self._served, last_write(more))
-            self._clock.on_read(read, last, self._served)
+            self._clock.on_read(read, more, last, self._served)
             entries += more
             if self._hashes is not None:
                 self._hashes += [each for each in complete_hashes(more) if each.number > self._hashes_after]

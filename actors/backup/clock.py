@@ -4,22 +4,26 @@ The bucket dates a probe between the beginning and the end of its request. So a 
 clock, and the result is in a name, which a copy of the backup keeps.
 """
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
-from backup.catalog import NOWHERE, History
-from backup.clocks import measurements, wrong_clocks
+from backup.catalog import NOWHERE, Catalog, History
+from backup.clocks import WrongClock, measurements, unmeasured, wrong_clocks
+from backup.entries import last_write
 from backup.names import Generation, Measurement, Point
 from protocol.documents.status import ClockError
+from protocol.entries import Entry
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead
 
 PROBE_MS_MAX: Final = 1500
-"""A slower request tells too little, and is sent twice."""
+"""A slower request is sent twice, and shows only an error that is larger than its duration."""
+SLOW_MS_MAX: Final = 10_000
 NOISE_MS: Final = 1500
 """A smaller change is not noted. S3 tells whole seconds."""
 OFFSET_NOISE_MS: Final = 500
@@ -31,11 +35,15 @@ REPORTED_MAX: Final = 100
 class Clock:
     """What one backup actor knows of its clock."""
 
-    def __init__(self, tasks: Tasks, archive: Archive, retry_ms: int, interval_ms: int) -> None:
-        self.errors: tuple[ClockError, ...] = ()
-        """For `undo`, which needs no access to the bucket."""
+    def __init__(self, tasks: Tasks, archive: Archive, term: int, retry_ms: int, interval_ms: int) -> None:
+        self._term = term
+        self._errors: tuple[ClockError, ...] = ()
+        self._others: list[WrongClock] = []
+        """Those of the other generations, because the history of a store can reach into them."""
         self._measured: list[Measurement] = []
         """All that are noted in the generation."""
+        self._unnoted: list[Measurement] = []
+        """Writes of earlier leaders that have not measured. A merge would hide their terms."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
         self._offset_ms: int | None = None
         """From the monotonic clock to the members' time, while that is sure."""
@@ -44,28 +52,44 @@ class Clock:
         """Up to where the log is read now, and was at the last measurement."""
         self._noted_ms: int | None = None
 
-    def on_read(self, read: LogRead, last: Point, written: int) -> None:
+    @property
+    def errors(self) -> tuple[ClockError, ...]:
+        """For the times of the history, whose readers need no access to the bucket."""
+        is_open = self._noted_ms is None and self._last.revision > self._since.revision
+        return self._errors + (ClockError(after=str(self._since.revision), ahead_s=0),) * is_open
+
+    def on_read(self, read: LogRead, entries: Sequence[Entry], last: Point, written: int) -> None:
         """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
+        if earlier := [each for each in entries if each.term < self._term]:
+            terms = {each.at.term for each in self._measured}
+            if terms and last_write([each for each in earlier if each.term not in terms]):
+                self._unnoted.append(Measurement(max(self._last, self._since), last, None))
+                self._learn()
         self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
         self._reads, self._applied, self._last, self._written = self._reads + 1, read.applied, last, written
 
-    def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
+    def start(self, catalog: Catalog, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
-        self._since = since
+        self._since, self._unnoted = since, unmeasured(history)
+        for other in [each for each in catalog.histories.values() if each.generation != history.generation]:
+            first = min(other.points, default=other.end)  # the clock of a drill says nothing about its past
+            found = wrong_clocks(measurements(other) + unmeasured(other))
+            self._others += [WrongClock(max(at.after, first), at.last or other.end, at.ahead_ms) for at in found]
         self._learn(*measurements(history))
         self._tasks.add("clock", self._keep_measuring(history.generation, is_held), self._tasks.now)
 
     def _learn(self, *measured: Measurement) -> None:
         self._measured += measured
-        wrong = sorted(wrong_clocks(self._measured)[-REPORTED_MAX:], key=lambda each: abs(each.ahead_ms))
-        rows = {(str(at.after.revision), str(at.last.revision) if at.last else ""): at.ahead_ms for at in wrong}
-        self.errors = tuple(ClockError(after=after, last=last, ahead_s=ms / 1000) for (after, last), ms in rows.items())
+        wrong = (self._others + wrong_clocks(self._measured + self._unnoted))[-REPORTED_MAX:]
+        wrong.sort(key=lambda each: abs(each.ahead_ms or math.inf))  # of equal revisions the worst one counts
+        rows = {(str(at.after.revision), str(at.last.revision) if at.last else ""): at.ahead_ms or 0 for at in wrong}
+        self._errors = tuple(ClockError(after=at, last=last, ahead_s=ms / 1000) for (at, last), ms in rows.items())
 
     def _keep_measuring(self, generation: Generation, is_held: Callable[[], bool]) -> Task[None]:
         pause_ms = self._retry_ms
         while True:
             has_changed = self._written > self._since.index or self._last.revision > self._since.revision
-            is_due = self._noted_ms is None or has_changed
+            is_due = self._noted_ms is None or has_changed or bool(self._unnoted)
             if not is_due or self._offset_ms is None or is_held():
                 yield self._retry_ms if self._reads else POLL_MS
                 continue
@@ -80,19 +104,29 @@ class Clock:
         probe = yield partial(self._archive.write_note, generation, "probe", began + offset_ms)
         took_ms = self._tasks.now - began
         stored_ms = yield partial(self._archive.take_probe, probe)
-        if took_ms > PROBE_MS_MAX or not stored_ms:
+        least_ms, most_ms = (each + offset_ms - stored_ms for each in (began, self._tasks.now))
+        if not stored_ms or (took_ms > PROBE_MS_MAX and most_ms - least_ms > SLOW_MS_MAX):
             return False
-        ahead_ms = began + took_ms // 2 + offset_ms - stored_ms
+        is_quick = took_ms <= PROBE_MS_MAX
+        ahead_ms = least_ms + took_ms // 2 if is_quick else min(max(self._noted_ms or 0, least_ms), most_ms)
         if self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS:
             yield from self._catch_up()
             if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
                 return False  # the clock has jumped, the machine was suspended, or raft's answer has waited
-            measured = Measurement(self._since, last := self._last, ahead_ms)
+            yield from self._note_unmeasured(generation)
+            # Nothing tells how long before the generation the clock was already wrong.
+            measured = Measurement(self._since if self._measured else NOWHERE, last := self._last, ahead_ms)
             yield partial(self._archive.write_measurement, generation, measured)
             self._noted_ms = ahead_ms
             self._learn(measured)
+        yield from self._note_unmeasured(generation)
         self._since = last
         return True
+
+    def _note_unmeasured(self, generation: Generation) -> Task[None]:
+        while self._unnoted:
+            yield partial(self._archive.write_measurement, generation, self._unnoted[0])
+            self._learn(self._unnoted.pop(0))
 
     def _catch_up(self) -> Task[None]:
         """Wait until all entries from before now are read, which an earlier clock can have stamped."""
@@ -100,5 +134,5 @@ class Clock:
         while self._reads == reads:
             yield POLL_MS
         applied = self._applied
-        while self._last.index < applied:
+        while self._last.index < applied or self._last.term < self._term:  # the note stands for its term
             yield POLL_MS

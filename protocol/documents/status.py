@@ -179,6 +179,7 @@ class ClockError(Document):
     last: str = ""
     """Empty while it lasts."""
     ahead_s: Annotated[float, Gauge("actd_backup_clock_offset_seconds")]
+    """0: their clock was not measured."""
 
 
 class BackupProgress(Document):

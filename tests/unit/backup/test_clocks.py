@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from unittest.mock import AsyncMock, Mock, patch
 
@@ -10,11 +10,13 @@ import pytest
 from test_archive import World
 from test_deposed_leader import Leader
 
+from actd.clocks import check_measured_clocks
 from actd.errors import DoubtfulTime
-from actd.undo import Undo
+from actors.backup.clock import Clock
+from actors.backup.tasks import Tasks
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import ArchiveError, Target
+from backup.catalog import NOWHERE, ArchiveError, Target
 from backup.clocks import clock_warning, measurements
 from backup.reading import check_clock
 from protocol.documents.gauges import from_gauges, to_gauges
@@ -120,14 +122,72 @@ def test_time_is_exact_or_refused_and_refused_only_near_a_wrong_clock(errors_s: 
         assert not clock_warning(history, target)
 
 
-def test_term_without_a_measurement_is_a_warning() -> None:
+def is_refused(world: World, unix_ms: int) -> bool:
+    replay, target = world.replay(), Target(unix_ms=unix_ms)
+    found = replay.point_at(GENERATION, target)
+    with suppress(ArchiveError):
+        check_clock(replay, world.history(), target, found, is_for_keys=True)
+        return False
+    return True
+
+
+@pytest.mark.parametrize("has_measured", [False, True], ids=["release 0.3", "later"])
+def test_term_without_a_measurement_is_refused_and_only_an_older_backup_is_a_warning(*, has_measured: bool) -> None:
     world = World()
-    world.measure(0)
+    world.seconds(1)
+    if has_measured:
+        world.measure(0)
     world.seconds(3)
     world.term += 1
     world.seconds(3)
-    warnings = [clock_warning(world.history(), Target(unix_ms=world.unix_ms - back)) for back in (4500, 1500)]
-    assert list(map(bool, warnings)) == [False, True]
+    times = [world.unix_ms - back for back in (4500, 1500)]
+    assert [is_refused(world, each) for each in times] == [False, has_measured]
+    assert [bool(clock_warning(world.history(), Target(unix_ms=each))) for each in times] == [not has_measured] * 2
+
+
+def test_first_measurement_also_counts_before_its_generation() -> None:
+    leader = Timed(-60_000)
+    leader.wait(2000)
+    (first,) = measurements(Archive(leader.bucket).catalog().histories[GENERATION])
+    assert first.since == NOWHERE
+
+
+def test_slow_bucket_still_shows_a_large_error() -> None:
+    leader = Timed(600_000)
+    put = leader.bucket.put
+
+    def slow(name: str, data: bytes) -> None:
+        leader._now += 1600 * ("/probe/" in name)
+        put(name, data)
+
+    leader.bucket.put = slow
+    assert leader.wait(8000) == [598]
+
+
+@pytest.mark.parametrize("is_measured", [False, True])
+def test_leader_notes_the_writes_of_a_term_that_has_not_reached_the_bucket(*, is_measured: bool) -> None:
+    """Its file has the term of this leader."""
+    world = World()
+    world.seconds(1)
+    world.measure(0)
+    since, world.term = world.point, world.term + 1
+    world.put(b"key")
+    if is_measured:
+        world.measure(0)
+    clock = Clock(Tasks(), world.archive, world.term + 1, 1000, 60_000)
+    clock.start(world.archive.catalog(), world.history(), since, bool)
+    clock.on_read(Mock(unix_ms=None), world.entries[-1:], world.point._replace(term=world.term + 1), 0)
+    assert [int(each.last) for each in clock.errors if each.last] == [world.point.revision] * (not is_measured)
+    for step in clock._note_unmeasured(GENERATION):
+        step()
+    assert (None in [each.ahead_ms for each in measurements(world.history())]) != is_measured
+
+
+@pytest.mark.parametrize("is_for_writing", [False, True])
+def test_undo_is_refused_while_no_leader_tells_what_was_measured(*, is_for_writing: bool) -> None:
+    client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=BackupProgress())))
+    with patch("actd.clocks.MEASURING_S", 0), pytest.raises(DoubtfulTime) if is_for_writing else nullcontext():
+        asyncio.run(check_measured_clocks(client, datetime.now(UTC), is_for_writing=is_for_writing))
 
 
 def test_measurements_stay_as_long_as_their_moments() -> None:
@@ -141,7 +201,7 @@ def test_measurements_stay_as_long_as_their_moments() -> None:
 
 
 @pytest.mark.parametrize(("ahead_s", "at_s"), list(itertools.product((0, 30, -30), (50, 110, 150, 190, 450))))
-def test_undo_from_the_history_refuses_what_an_earlier_leader_has_measured(ahead_s: int, at_s: int) -> None:
+def test_history_refuses_what_an_earlier_leader_has_measured(ahead_s: int, at_s: int) -> None:
     """Each 100 s of the cluster's clock have a revision. That was wrong from revision 3 to 4."""
     leader = Timed(0)
     since = leader.store.point._replace(revision=2)
@@ -153,8 +213,5 @@ def test_undo_from_the_history_refuses_what_an_earlier_leader_has_measured(ahead
     state = Mock(backup=from_gauges(BackupProgress, to_gauges(progress)), time=None)
     client = AsyncMock(member_status=AsyncMock(return_value=state))
     client.revision_at.side_effect = lambda at: 2 + int(at.timestamp()) // 100
-    client.get.side_effect = LookupError  # the plan has begun
-    is_refused = (ahead_s, at_s) in ((30, 190), (-30, 110))
-    ends = pytest.raises(DoubtfulTime if is_refused else LookupError)
-    with Undo(client) as plan, patch("actd.undo.check_clocks", AsyncMock()), ends:
-        asyncio.run(plan.plan_return(datetime.fromtimestamp(at_s, UTC)))
+    with pytest.raises(DoubtfulTime) if (ahead_s, at_s) in ((30, 190), (-30, 110)) else nullcontext():
+        asyncio.run(check_measured_clocks(client, datetime.fromtimestamp(at_s, UTC), is_for_writing=False))

@@ -15,9 +15,9 @@ from actors.supervisor.data_dir import IDENTITY_FILE
 from backup.archive import Archive
 from backup.bucket import BucketFailed, Directory, open_bucket
 from backup.catalog import UNREADABLE, ArchiveError, Target
-from backup.succession import Claim, replacement_of, withdraw
+from backup.succession import Claim, replacement_of
 from commands.backup import END, Source
-from commands.restore import _wins_at_last, node_of_flags, restore_at_start, restore_from_backup
+from commands.restore import _at_last, node_of_flags, restore_at_start, restore_from_backup
 from config.cluster import StorageConfig
 from protocol.timeline import Origin
 from storage.engine.disk import PosixDisk
@@ -42,7 +42,7 @@ def test_successor_starts_on_a_volume_that_takes_only_the_log(tmp_path: Path, mo
 
 def test_successor_with_a_complete_copy_asks_until_the_bucket_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("commands.restore.time.sleep", Mock())
-    assert not _wins_at_last(Mock(wins=Mock(side_effect=[BucketFailed("503"), BucketFailed("503"), False])), GENERATION)
+    assert not _at_last(Mock(side_effect=[BucketFailed("503"), BucketFailed("503"), False]), GENERATION)
 
 
 @pytest.mark.slow
@@ -117,7 +117,7 @@ def test_never_both_serve_and_nobody_waits(beats_at: int, lists_at: int, *, is_k
     assert not (has_won and found[0] == 0)
     assert has_won or found[0] == 0 or (beats_at in (1, 2) and lists_at >= 2), "only then do both give way"
     if not has_won:
-        withdraw(archive, both.world.history())
+        both.claim.give_up(generation)  # nothing is deleted
         assert both.successor() == 0
 
 

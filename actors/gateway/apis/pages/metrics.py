@@ -341,7 +341,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_backup_vanished_timestamp_seconds": "Unix time at which a leader found restorable moments gone.",
             "actd_backup_generation": "The generation that the leader writes, once it has compared it with its log.",
             "actd_backup_pauses_serving": "1 while an only voter with restore_at_start waits for the bucket.",
-            "actd_backup_clock_offset_seconds": "By how much revisions `after` to `last` were ahead of the bucket.",
+            "actd_backup_clock_offset_seconds": "Lead of revisions `after` to `last` on the bucket; 0: unknown.",
             "actd_backup_branches": "Other generations of this cluster id, for which a restore would ask.",
             "actd_backup_verified_timestamp_seconds": "Unix time of this leader's last successful verification.",
             "actd_backup_verification_failed": "1 if the last verification has found the backup damaged.",
