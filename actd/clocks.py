@@ -16,13 +16,14 @@ from protocol.documents.status import BackupProgress, ClockError
 
 MEASURING_S: Final = 5.0
 POLL_S: Final = 0.25
+LEADER_S: Final = 1.0
+"""A member that is down delays the question to the leader by so much."""
 
 
-async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> bool:
+async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> None:
     """Raise `DoubtfulTime` if `moment` means another revision by the cluster's clock than by this one or its bucket's.
 
     None is a moment of another history, for which the clocks must agree. If it `is_for_writing`, they must be known.
-    Return False if there is a backup, and it is younger than `moment`.
     """
     asked_time, state, reason = time.time(), None, "release 0.3 does not tell it"
     try:
@@ -36,7 +37,7 @@ async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_w
                     moment or datetime.now(UTC)
                 )  # raises the better error at etcd, which has no times
             raise DoubtfulTime(0, 0, f"the cluster's clock is unknown ({reason}); give a revision")
-        return True
+        return
     own_s = clock_ahead_s(state, asked_time)
     members = await client.members(linearizable=False) if state.links else ()
     learners = {f"{each.id:x}" for each in members if each.is_learner}
@@ -48,9 +49,8 @@ async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_w
     for ahead_s in sorted({statistics.median_low(clocks_s), statistics.median_high(clocks_s)}):  # two are no majority
         if abs(ahead_s) > CLOCK_SKEW_S:
             await _check_clock(client, moment, ahead_s)
-    if moment is None or state.backup_settings is None:
-        return True
-    return await check_measured_clocks(client, moment, is_for_writing=is_for_writing)
+    if moment is not None and state.backup_settings is not None:
+        await check_measured_clocks(client, moment, is_for_writing=is_for_writing)
 
 
 async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: float) -> None:
@@ -66,31 +66,31 @@ async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: fl
     raise DoubtfulTime(min(own, theirs), max(own, theirs), text)
 
 
-async def check_measured_clocks(client: AsyncClient, moment: datetime, *, is_for_writing: bool) -> bool:
+async def check_measured_clocks(client: AsyncClient, moment: datetime, *, is_for_writing: bool) -> None:
     """Do the part of `check_clocks` for the bucket, by the rule of `backup.clocks`. A new leader gets `MEASURING_S`."""
     give_up_at = time.monotonic() + MEASURING_S * is_for_writing
     while not _has_measured(backup := await _progress(client)) and time.monotonic() < give_up_at:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
-    errors = [each for each in backup.clock_errors if each.ahead_s or each.last or is_for_writing]
+    errors = [each for each in backup.clock_errors if not 0 < int(each.until_ms) <= moment.timestamp() * 1000]
+    if not is_for_writing:  # as without a backup, a read goes on before its beginning, and while it does not work
+        errors = [each for each in errors if each.ahead_s or (each.last and int(each.after))]
     if not (errors or is_for_writing):
-        return True
+        return
     with contextlib.suppress(Compacted):  # then the backup is read, and tells it
         found = await client.revision_at(moment)
         if backup.generation is None and is_for_writing:
-            reason = "the leader does not answer at its client URL, or has not reached the backup's bucket"
+            reason = "the leader has release 0.3, does not answer at its client URL, or has not reached the bucket"
             text = f"nothing confirms the cluster's clock, because {reason}; give a revision. By that clock it is"
             raise DoubtfulTime(found, found, f"{text} {found}")
         for error in errors:
             await _check_measured_clock(client, moment, found, error)
-        return found >= (backup.from_revision or 0)
-    return True
 
 
 async def _progress(client: AsyncClient) -> BackupProgress:
     """Return the leader's; an empty one if that does not answer."""
     if (state := await client.member_status()).is_leader:
         return state.backup
-    async with Doctor(client) as doctor:
+    async with Doctor(client, timeout_s=LEADER_S) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
     return leader.state.backup if leader else BackupProgress()
 
@@ -103,7 +103,7 @@ async def _check_measured_clock(client: AsyncClient, moment: datetime, found: in
     after, last = max(int(error.after), 1), int(error.last or (await client.status()).revision)
     if not after <= found <= last:
         return
-    reason = "a leader has not compared its clock with that of the backup's bucket"
+    reason = "no leader has compared its clock with that of the backup's bucket"
     if error.ahead_s:
         other = last if error.ahead_s > 0 else after
         with contextlib.suppress(Compacted, DoubtfulTime):

@@ -86,8 +86,6 @@ class Undo:
     """The number of steps of each kind."""
     may_revive: bool = field(default=False, init=False)
     """The history does not tell whether a key that the plan restores was made and deleted again meanwhile."""
-    lacks_witness: bool = field(default=False, init=False)
-    """The time is from before the backup, whose bucket is a witness of the clock."""
     written: int = field(default=0, init=False)
     """The number of steps that `apply` has done so far."""
 
@@ -123,8 +121,7 @@ class Undo:
                 or than that of the backup's bucket.
         """
         if isinstance(moment, datetime):
-            own = None if self.only_backup else moment
-            self.lacks_witness = not await check_clocks(self.client, own, is_for_writing=True)
+            await check_clocks(self.client, None if self.only_backup else moment, is_for_writing=True)
         compared, batch = 0, []
         async for key, old, now in _joined(self._pairs_at(moment), self._present()):
             batch += [(key, old, now)] * (old != now)

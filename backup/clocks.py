@@ -5,7 +5,7 @@ too late, and only the clocks of these two matter. One that was not measured can
 """
 
 from bisect import bisect_right
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
@@ -20,16 +20,20 @@ class WrongClock(NamedTuple):
     last: Point | None
     ahead_ms: int | None
     """None: it was not measured."""
+    until_ms: int = 0
+    """As in `Measurement`."""
 
     @property
     def text(self) -> str:
         if self.ahead_ms is None:
-            return "a leader has not compared its clock with the bucket's then"
+            return "no leader has compared its clock with the bucket's for the writes of that time"
         differs = f"{round(abs(self.ahead_ms) / 1000)} s {'ahead of' if self.ahead_ms > 0 else 'behind'}"
         return f"the cluster's clock was {differs} the bucket's then"
 
-    def can_mislead(self, first: Point, last: Point) -> bool:
+    def can_mislead(self, unix_ms: int, first: Point, last: Point) -> bool:
         """Return whether it matters for a time that the log gives an entry from `first` to `last`."""
+        if 0 < self.until_ms <= unix_ms:
+            return False
         # By revisions, because hash checks and elections can lie between it and that entry.
         return self.after.revision <= last.revision and (self.last is None or first.revision <= self.last.revision)
 
@@ -39,11 +43,17 @@ def measurements(history: History) -> list[Measurement]:
 
 
 def unmeasured(history: History) -> list[Measurement]:
-    """Return the files with writes that end in a term without a note. Before the first note, that is release 0.3."""
+    """Return the files of each term that has uploaded writes, and no note. Before the first note, that is 0.3."""
     terms = {each.at.term for each in measurements(history)}
     first = min(terms, default=history.end.term)
-    pairs = [(before, at) for before, at in pairwise(history.points) if at.revision > before.revision]
-    return [Measurement(before, at, None) for before, at in pairs if at.term > first and at.term not in terms]
+    merged, found = {log.last for log in history.logs if log.level}, []
+    for term, group in groupby(pairwise(history.points), key=lambda pair: pair[1].term):
+        pairs = list(group)
+        # The writes in a merged file can all be of earlier terms.
+        own = [(before, at) for before, at in pairs if before.term == term or at not in merged]
+        if term > first and term not in terms and any(at.revision > before.revision for before, at in own):
+            found.append(Measurement(pairs[0][0], pairs[-1][1], None))
+    return found
 
 
 def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
@@ -55,11 +65,12 @@ def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
         return each.at if each.ahead_ms is None else next(iter(ends[later : later + 1]), None)
 
     wrong = [each for each in measured if each.ahead_ms is None or abs(each.ahead_ms) > STEP_MS_MAX]
-    return [WrongClock(each.since, last_of(each), each.ahead_ms) for each in wrong]
+    return [WrongClock(each.since, last_of(each), each.ahead_ms, each.until_ms) for each in wrong]
 
 
-def misleading(history: History, first: Point, last: Point) -> list[WrongClock]:
-    return [each for each in wrong_clocks(measurements(history) + unmeasured(history)) if each.can_mislead(first, last)]
+def misleading(history: History, unix_ms: int, first: Point, last: Point) -> list[WrongClock]:
+    clocks = wrong_clocks(measurements(history) + unmeasured(history))
+    return [each for each in clocks if each.can_mislead(unix_ms, first, last)]
 
 
 def _around(history: History, unix_ms: int) -> tuple[Point, Point]:
@@ -70,7 +81,7 @@ def _around(history: History, unix_ms: int) -> tuple[Point, Point]:
 
 def clock_error_text(history: History, target: Target) -> str:
     """Return which wrong clock can matter for a time, as far as the names tell; "" if none can."""
-    found = [] if target.unix_ms is None else misleading(history, *_around(history, target.unix_ms))
+    found = [] if target.unix_ms is None else misleading(history, target.unix_ms, *_around(history, target.unix_ms))
     return found[0].text if found else ""
 
 
@@ -79,6 +90,6 @@ def clock_warning(history: History, target: Target) -> str:
     if target.unix_ms is None:
         return ""
     terms = [at.term for at in _around(history, target.unix_ms) if at != NOWHERE]
-    if any(each.at.term <= min(terms, default=each.at.term) for each in measurements(history)):
+    if any(each.at.term <= max(terms, default=each.at.term) for each in measurements(history)):
         return ""
     return "no leader has compared its clock with the bucket's then, so --to is right only if that clock was"

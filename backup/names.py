@@ -116,12 +116,14 @@ class Measurement(NamedTuple):
     since: Point
     at: Point
     ahead_ms: int | None
-    """None: it has found writes between the two whose leader has never measured."""
+    """None: nothing confirms the times of the writes between the two."""
+    until_ms: int = 0
+    """Those writes were made before this time of the bucket; 0 if that is unknown too."""
 
     @property
     def text(self) -> str:
         side = "unknown" if self.ahead_ms is None else "behind" if self.ahead_ms < 0 else "ahead"
-        return f"{self.since.text}-{self.at.text}-{side}{abs(self.ahead_ms or 0)}"
+        return f"{self.since.text}-{self.at.text}-{side}{abs(self.ahead_ms or self.until_ms)}"
 
 
 class Note(NamedTuple):
@@ -191,5 +193,5 @@ def _file(name: str, size: int, stem: str, suffix: str) -> File | None:
         *points, side, error_ms = found.groups("0")
         since, at = Point(*map(int, points[:5])), Point(*map(int, points[5:]))
         ahead_ms = {"ahead": int(error_ms), "behind": -int(error_ms)}.get(side)
-        return Note(name, size, "clock", at.index, Measurement(since, at, ahead_ms))
+        return Note(name, size, "clock", at.index, Measurement(since, at, ahead_ms, int(error_ms) * (ahead_ms is None)))
     return None

@@ -53,7 +53,7 @@ def check_clock(replay: Replay, history: History, target: Target, found: Point, 
     Users and leases change without a revision, so only hash checks and no-ops may lie between, unless it `is_for_keys`.
     """
     if target.unix_ms is not None:
-        for clock in misleading(history, found, found):
+        for clock in misleading(history, target.unix_ms, found, found):
             _check_against(replay, history, clock, target.unix_ms, found, is_for_keys=is_for_keys)
 
 
@@ -70,7 +70,7 @@ def _check_against(
         "time is by the cluster's clock"
     )
     if clock.ahead_ms is None:
-        if first.index <= found.index <= last.index:
+        if first.index <= found.index:
             raise ArchiveError(f"{clock.text}; give {choice}")
         return
     is_bounded = clock.last is not None or clock.ahead_ms < 0  # otherwise writes after the end can be missing

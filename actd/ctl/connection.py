@@ -200,10 +200,11 @@ FLAGS: Final = frozenset(parameter.annotation.__metadata__[0].default for parame
 """The names of the connection flags. Each has a value."""
 
 
-async def _check_times(connection: Connection, times: list[datetime]) -> None:
+async def check_times(connection: Connection, times: list[datetime], *, is_for_writing: bool = False) -> None:
+    """Call `check_clocks` for each."""
     async with connection.async_client() as client:
         for each in times:
-            await check_clocks(client, each)
+            await check_clocks(client, each, is_for_writing=is_for_writing)
 
 
 def with_connection(command: Callable[..., None], *, checks_clocks: bool = True) -> Callable[..., None]:
@@ -216,7 +217,7 @@ def with_connection(command: Callable[..., None], *, checks_clocks: bool = True)
     def connected(**arguments: Any) -> None:
         connection = _connection(**{name: arguments.pop(name) for name in _PARAMETERS})
         if times := [each for each in arguments.values() if checks_clocks and isinstance(each, datetime)]:
-            asyncio.run(_check_times(connection, times))
+            asyncio.run(check_times(connection, times))
         command(connection=connection, **arguments)
 
     own = [each for each in inspect.signature(command).parameters.values() if each.name != "connection"]

@@ -206,8 +206,6 @@ def _print_plan(plan: Undo, lines: int | None) -> None:
     for action, text in _LEFT.items():
         if plan.counts[action]:
             print_line(f"{counted(plan.counts[action])} {text}")
-    if plan.lacks_witness:
-        note("warning: that time is from before the backup, so it is right only if the cluster's clock was")
     if plan.may_revive and plan.counts["restore"]:
         note("the history does not show whether keys to restore were made and deleted again since; look through them")
 

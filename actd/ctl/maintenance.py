@@ -1,14 +1,16 @@
 """The commands `snapshot`, `compact`, `defrag` and `alarm`."""
 
+import asyncio
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
 from actd import ActdError, CallTimedOut, Unavailable
-from actd.ctl.connection import Connection, with_connection
+from actd.ctl.connection import Connection, check_times, with_connection
 from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.keys import moment_option
 from actd.ctl.output import Yes, confirm, note, print_line
@@ -48,7 +50,7 @@ def snapshot(
     print_line(f"saved {size_text(saved.size_bytes)} as {file}")
 
 
-@with_connection
+@partial(with_connection, checks_clocks=False)
 def compact(
     connection: Connection,
     to: Annotated[Any, moment_option(help="the oldest moment to keep; by default the present")] = None,
@@ -57,6 +59,8 @@ def compact(
     """Delete the history before a moment."""
     if to == 0 or (isinstance(to, datetime) and to > datetime.now(UTC)):
         raise Failure("--to: give a revision from 1 on, or a time in the past", Exit.USAGE)
+    if isinstance(to, datetime):
+        asyncio.run(check_times(connection, [to], is_for_writing=True))
     with connection.client() as client:
         revision = client.revision_at(to) if isinstance(to, datetime) else to or client.status().revision
         confirm(f"Delete the history before revision {revision}? `history`, `undo` and watches lose it.", yes)

@@ -191,6 +191,7 @@ class BackupActor:
         return self._stop_at and Millis(self._stop_at + is_extended * (STOP_WITHOUT_DISK_MS_MAX - STOP_MS_MAX))
 
     def start(self, now: Millis) -> list[Effect]:
+        self._clock.leads_since = now
         self._tasks.add("log", self._check() if self._generation.began_ms else self._lead(), now)
         self._tasks.add("silence", self._report_silence("check" if self._generation.began_ms else "log"), now)
         return []
@@ -315,7 +316,7 @@ class BackupActor:
             return
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
-        self._clock.start(catalog, self._history(catalog), self._end, lambda: self._is_held)
+        self._clock.start(self._history(catalog), self._end, lambda: self._is_held)
         self._quiet_since = self._listed_at = self._now
         if self._config.restore_at_start:
             self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)

@@ -4,7 +4,6 @@ The bucket dates a probe between the beginning and the end of its request. So a 
 clock, and the result is in a name, which a copy of the backup keeps.
 """
 
-import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -12,14 +11,15 @@ from typing import Final
 
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
-from backup.catalog import NOWHERE, Catalog, History
-from backup.clocks import WrongClock, measurements, unmeasured, wrong_clocks
+from backup.catalog import NOWHERE, History
+from backup.clocks import measurements, unmeasured, wrong_clocks
 from backup.entries import last_write
 from backup.names import Generation, Measurement, Point
 from protocol.documents.status import ClockError
-from protocol.entries import Entry
+from protocol.entries import Entry, time_of
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead
+from storage.mvcc.stamps import JUMP_MS
 
 PROBE_MS_MAX: Final = 1500
 """A slower request is sent twice, and shows only an error that is larger than its duration."""
@@ -36,14 +36,15 @@ class Clock:
     """What one backup actor knows of its clock."""
 
     def __init__(self, tasks: Tasks, archive: Archive, term: int, retry_ms: int, interval_ms: int) -> None:
+        self.leads_since = 0
         self._term = term
         self._errors: tuple[ClockError, ...] = ()
-        self._others: list[WrongClock] = []
-        """Those of the other generations, because the history of a store can reach into them."""
         self._measured: list[Measurement] = []
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
-        """Writes of earlier leaders that have not measured. A merge would hide their terms."""
+        """Writes from before the generation, and of leaders that have not measured. A merge would hide their terms."""
+        self._inherited: tuple[int, Point] | None = None
+        """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
         self._offset_ms: int | None = None
         """From the monotonic clock to the members' time, while that is sure."""
@@ -55,41 +56,42 @@ class Clock:
     @property
     def errors(self) -> tuple[ClockError, ...]:
         """For the times of the history, whose readers need no access to the bucket."""
-        is_open = self._noted_ms is None and self._last.revision > self._since.revision
+        is_open = self._noted_ms is None and (self._last.revision > self._since.revision or bool(self._unnoted))
         return self._errors + (ClockError(after=str(self._since.revision), ahead_s=0),) * is_open
 
     def on_read(self, read: LogRead, entries: Sequence[Entry], last: Point, written: int) -> None:
         """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
-        if earlier := [each for each in entries if each.term < self._term]:
-            terms = {each.at.term for each in self._measured}
-            if terms and last_write([each for each in earlier if each.term not in terms]):
-                self._unnoted.append(Measurement(max(self._last, self._since), last, None))
-                self._learn()
+        before = max(self._last, self._since)
+        if read.is_cut and before.term < self._term and last.revision > before.revision:
+            self._inherited = 0, last
+        elif write := next((each for each in entries if each.term < self._term and last_write([each])), None):
+            self._inherited = self._inherited[0] if self._inherited else time_of(write) or 0, last
         self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
         self._reads, self._applied, self._last, self._written = self._reads + 1, read.applied, last, written
 
-    def start(self, catalog: Catalog, history: History, since: Point, is_held: Callable[[], bool]) -> None:
+    def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
         self._since, self._unnoted = since, unmeasured(history)
-        for other in [each for each in catalog.histories.values() if each.generation != history.generation]:
-            first = min(other.points, default=other.end)  # the clock of a drill says nothing about its past
-            found = wrong_clocks(measurements(other) + unmeasured(other))
-            self._others += [WrongClock(max(at.after, first), at.last or other.end, at.ahead_ms) for at in found]
+        if not history.points and since.revision > 1:
+            self._unnoted.append(Measurement(NOWHERE, since, None))
         self._learn(*measurements(history))
         self._tasks.add("clock", self._keep_measuring(history.generation, is_held), self._tasks.now)
 
     def _learn(self, *measured: Measurement) -> None:
         self._measured += measured
-        wrong = (self._others + wrong_clocks(self._measured + self._unnoted))[-REPORTED_MAX:]
-        wrong.sort(key=lambda each: abs(each.ahead_ms or math.inf))  # of equal revisions the worst one counts
-        rows = {(str(at.after.revision), str(at.last.revision) if at.last else ""): at.ahead_ms or 0 for at in wrong}
-        self._errors = tuple(ClockError(after=at, last=last, ahead_s=ms / 1000) for (at, last), ms in rows.items())
+        wrong = wrong_clocks(self._measured + self._unnoted)[-REPORTED_MAX:]
+        rows = {}
+        for each in sorted(wrong, key=lambda each: abs(each.ahead_ms or 0)):  # of equal labels the worst one counts
+            after, last, until = str(each.after.revision), str(each.last.revision) if each.last else "", each.until_ms
+            error = ClockError(after=after, last=last, until_ms=str(until), ahead_s=(each.ahead_ms or 0) / 1000)
+            rows[after, last, until] = error
+        self._errors = tuple(rows.values())
 
     def _keep_measuring(self, generation: Generation, is_held: Callable[[], bool]) -> Task[None]:
         pause_ms = self._retry_ms
         while True:
             has_changed = self._written > self._since.index or self._last.revision > self._since.revision
-            is_due = self._noted_ms is None or has_changed or bool(self._unnoted)
+            is_due = self._noted_ms is None or has_changed
             if not is_due or self._offset_ms is None or is_held():
                 yield self._retry_ms if self._reads else POLL_MS
                 continue
@@ -113,20 +115,28 @@ class Clock:
             yield from self._catch_up()
             if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
                 return False  # the clock has jumped, the machine was suspended, or raft's answer has waited
-            yield from self._note_unmeasured(generation)
             # Nothing tells how long before the generation the clock was already wrong.
-            measured = Measurement(self._since if self._measured else NOWHERE, last := self._last, ahead_ms)
+            since = self._since if any(each.ahead_ms is not None for each in self._measured) else NOWHERE
+            yield from self._note_unmeasured(generation, self.leads_since + offset_ms, ahead_ms)
+            measured = Measurement(since, last := self._last, ahead_ms)
             yield partial(self._archive.write_measurement, generation, measured)
             self._noted_ms = ahead_ms
             self._learn(measured)
-        yield from self._note_unmeasured(generation)
+        else:  # somebody can have deleted it
+            yield partial(self._archive.write_measurement, generation, self._measured[-1])
         self._since = last
         return True
 
-    def _note_unmeasured(self, generation: Generation) -> Task[None]:
+    def _note_unmeasured(self, generation: Generation, began_ms: int, ahead_ms: int) -> Task[None]:
+        """This leader has begun at `began_ms` by its own clock, which vouches only for the writes just before that."""
+        if self._inherited and began_ms - self._inherited[0] > JUMP_MS:
+            self._unnoted.append(Measurement(self._since, self._inherited[1], None))
+        self._inherited = None
         while self._unnoted:
-            yield partial(self._archive.write_measurement, generation, self._unnoted[0])
-            self._learn(self._unnoted.pop(0))
+            unknown = self._unnoted[0]._replace(until_ms=began_ms - ahead_ms)
+            yield partial(self._archive.write_measurement, generation, unknown)
+            del self._unnoted[0]
+            self._learn(unknown)
 
     def _catch_up(self) -> Task[None]:
         """Wait until all entries from before now are read, which an earlier clock can have stamped."""

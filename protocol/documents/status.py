@@ -178,6 +178,8 @@ class ClockError(Document):
     after: str
     last: str = ""
     """Empty while it lasts."""
+    until_ms: str = "0"
+    """Unless it is 0, later times are not affected."""
     ahead_s: Annotated[float, Gauge("actd_backup_clock_offset_seconds")]
     """0: their clock was not measured."""
 

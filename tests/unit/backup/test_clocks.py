@@ -16,8 +16,8 @@ from actors.backup.clock import Clock
 from actors.backup.tasks import Tasks
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import NOWHERE, ArchiveError, Target
-from backup.clocks import clock_warning, measurements
+from backup.catalog import NOWHERE, ArchiveError, History, Target
+from backup.clocks import clock_warning, measurements, misleading, unmeasured
 from backup.reading import check_clock
 from protocol.documents.gauges import from_gauges, to_gauges
 from protocol.documents.status import BackupProgress
@@ -68,6 +68,14 @@ def test_drift_is_noted_at_the_next_write_and_a_steady_clock_only_once() -> None
     assert leader.wait(62_000) == [0], "an idle cluster sends nothing"
     leader.write()
     assert leader.wait(3000) == [0, -30]
+
+
+def test_note_that_has_vanished_is_written_again() -> None:
+    leader = Timed(-600_000)
+    leader.wait(2000)
+    leader.bucket.delete(next(name for name in leader.bucket if "/clock/" in name))
+    leader.write()
+    assert leader.wait(62_000) == [-600]
 
 
 @pytest.mark.parametrize("fault", ["slow", "refused", "suspended"])
@@ -164,23 +172,37 @@ def test_slow_bucket_still_shows_a_large_error() -> None:
     assert leader.wait(8000) == [598]
 
 
-@pytest.mark.parametrize("is_measured", [False, True])
-def test_leader_notes_the_writes_of_a_term_that_has_not_reached_the_bucket(*, is_measured: bool) -> None:
-    """Its file has the term of this leader."""
+@pytest.mark.parametrize(
+    ("way", "later_s", "is_noted"), [("log", 3, False), ("log", 600, True), ("cut", 3, True), ("generation", 3, True)]
+)
+def test_leader_vouches_only_for_the_writes_just_before_it(way: str, later_s: int, *, is_noted: bool) -> None:
+    """The earlier leader has measured once. Its clock can have stood still since, or another one has led."""
+    world = World()
+    world.seconds(1)
+    world.measure(0)
+    since, history = world.point, world.history()
+    world.put(b"key")
+    clock, began_ms = Clock(Tasks(), world.archive, world.term + 1, 1000, 60_000), world.point.unix_ms + 1000 * later_s
+    if way == "generation":
+        clock.start(History(GENERATION, []), world.point, bool)
+    else:
+        clock.start(history, since, bool)
+        read = Mock(unix_ms=None, is_cut=way == "cut")
+        clock.on_read(read, world.entries[-1:] * (way == "log"), world.point, 0)
+    for step in clock._note_unmeasured(GENERATION, began_ms, 0):
+        step()
+    assert [int(each.until_ms) for each in clock.errors if each.last] == [began_ms] * is_noted
+    for unix_ms, is_unsure in ((began_ms - 1, is_noted), (began_ms, False)):
+        assert bool(misleading(world.history(), unix_ms, world.point, world.point)) == is_unsure
+
+
+def test_term_without_a_measurement_is_one_stretch() -> None:
     world = World()
     world.seconds(1)
     world.measure(0)
     since, world.term = world.point, world.term + 1
-    world.put(b"key")
-    if is_measured:
-        world.measure(0)
-    clock = Clock(Tasks(), world.archive, world.term + 1, 1000, 60_000)
-    clock.start(world.archive.catalog(), world.history(), since, bool)
-    clock.on_read(Mock(unix_ms=None), world.entries[-1:], world.point._replace(term=world.term + 1), 0)
-    assert [int(each.last) for each in clock.errors if each.last] == [world.point.revision] * (not is_measured)
-    for step in clock._note_unmeasured(GENERATION):
-        step()
-    assert (None in [each.ahead_ms for each in measurements(world.history())]) != is_measured
+    world.seconds(4)
+    assert [(each.since, each.at) for each in unmeasured(world.history())] == [(since, world.point)]
 
 
 @pytest.mark.parametrize("is_for_writing", [False, True])
