@@ -97,13 +97,13 @@ def start_node(arguments: Sequence[str]) -> int:
         return refuse(describe(error), EXIT_REFUSED)
     configure_logs(node.log.style, node.log.level, outputs)
     systemd = Notifier(os.environ)
-    if keeper is not None:
-        keeper.start()
     if takes_over:
         with_v2 = "enable-v2" in settings.given and node.config.http.v2_api
         options = TakeoverOptions(node.force_new_cluster, with_v2)
         if failure := take_over_in_child(etcd_directory, node.config, options, systemd):
             return refuse(failure, EXIT_REFUSED)
+    if keeper is not None:
+        keeper.start()  # only now does the data show ended keys, with which a thief could rotate
     return run(node, settings, systemd, keeper)
 
 
