@@ -66,7 +66,8 @@ def run_applier(context: ProcessContext) -> int:
         partial(context.open_checkpoint, direct=True),  # the page cache would hide damage from a scrub
         context.unix_ms,
     )
-    actor.spare_bytes = Volumes(context.disk().root, context.config.storage).spare_bytes
+    root = context.disk().root
+    actor.spare_bytes = partial(Volumes(root, context.config.storage).spare_bytes, at=root)
     return run_actor_loop(context, actor, connects_to_peers=False, listens_to_peers=False)
 
 

@@ -128,7 +128,7 @@ def move_aside(
     """Move these files into a folder beside them, and return its name; "" if none of them exists or was moved before.
 
     Without a `mark` that is the `begun` one, if there is any. If their data `supersedes` that of earlier repairs, the
-    older folders without a mark or other parts are deleted.
+    older folders are deleted, unless they have a mark or other parts, or are not compared yet.
 
     Raises:
         DiskFailed: a disk error.
@@ -143,9 +143,15 @@ def move_aside(
         disk.sync_dir(".")
     for folder in kept_folders(disk).values() if supersedes else ():
         parts = {name for name in (WAL_DIR, STORE_DIR) if disk.exists(f"{folder}/{name}")}  # a link can lead nowhere
-        if folder != kept and parts.issubset(present) and not _is_marked(disk, folder):
+        is_witness = _is_marked(disk, folder) or folder in uncompared_folders(disk)
+        if folder != kept and parts.issubset(present) and not is_witness:
             disk.remove_tree(folder)
     return kept
+
+
+def uncompared_folders(disk: Disk) -> list[str]:
+    """Return the folders of repairs that no copy has been compared with; the oldest first."""
+    return [each for each in kept_folders(disk).values() if disk.exists(f"{each}/{LOGGED_FILE}")]
 
 
 def behind_folders(disk: Disk) -> list[str]:

@@ -183,7 +183,7 @@ class ApplierActor:
         self.metrics = ActorMetrics()
         self.store: MvccStore | None = None
         self.spare_bytes: Callable[[int], int] = lambda _headroom_bytes: UNLIMITED_BYTES
-        """As `Volumes.spare_bytes`; set by the process."""
+        """As `Volumes.spare_bytes` for the volume of the store; set by the process."""
         self._scheduler = scheduler = Scheduler()
         self._opener = StoreOpener(identity, disk, open_engine, on_progress)
         self._config, self._member = config, identity.member

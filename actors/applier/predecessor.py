@@ -38,6 +38,7 @@ from storage.kept_data import (
     kept_folders,
     read_mark,
     read_stories,
+    uncompared_folders,
     unshared_folders,
     write_mark,
 )
@@ -108,14 +109,14 @@ class Predecessor:
                 delete_behind(self._disk)
         folder = self._folder()
         store.is_unconfirmed = (bool(folder) and not self._was_behind(folder)) or self._is_held()
-        # A second snapshot can come before the comparison with the first has ended.
+        # A snapshot or another repair can come before a comparison has ended.
         if folders := [*dict.fromkeys(filter(None, (folder, *self._uncompared())))]:
             self._slices = self._compare_all(folders, store.engine)
         if folder and (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
             self.note_only_witness()  # after a recovery all other stores are copies of one
 
     def _uncompared(self) -> list[str]:
-        return [*filter(self._awaits, behind_folders(self._disk))]
+        return [*filter(self._awaits, behind_folders(self._disk)), *uncompared_folders(self._disk)]
 
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""

@@ -55,6 +55,7 @@ from storage.kept_data import (
     move_aside,
     new_folder,
     read_stories,
+    uncompared_folders,
     unshared_folders,
 )
 from storage.mvcc.records import STATE_KEY, unpack_state
@@ -614,6 +615,7 @@ class DataDirectory:
             write_timeline(self.path, joined.timeline)
             # After a volume has come late, log and store are no pair, and their partners are in the older folders.
             supersedes = self.memory.has_caught_up and writers_of(self.path / WAL_DIR) <= {self.store}
+            supersedes &= not uncompared_folders(disk)
             take_back_log(self.path / WAL_DIR, self.store)
             is_unlinked = not disk.exists(WAL_DIR) and self._has_lost_link(joined)
             repair.note_log(disk, PosixDisk(self._log_parent) if is_unlinked else disk)

@@ -23,6 +23,7 @@ from actors.runtime.bootstrap import JOIN_POLL_MS, LISTEN_MS, RETRY_MS, JoinedCl
 from actors.tls.peers import PeerTls
 from protocol import codec
 from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_member
+from protocol.entries import LOG_START
 from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
@@ -365,19 +366,23 @@ class Repair:
         """Before anything moves, leave what the log on `log_disk` has committed for the comparison with the copy.
 
         Only that shows a majority that was rolled back to where the store ends. Two timelines know where they parted.
+
+        Raises:
+            DiskFailed: the note cannot be written.
         """
         assert self.joined is not None, "the repair was granted"
         timeline, self._begun = self.joined.timeline, begun_folder(disk, DATA)
         is_same = self._leaves is None and is_named(timeline) and self._timeline in (timeline, NO_TIMELINE)
         if self._begun or self.unshared(disk, 0) is not None:
             return
+        last = LOG_START
         with suppress(DiskFailed):  # the repair does not depend on the disk's old files
             names = sorted(name for name in log_disk.list(WAL_DIR) if is_same and segment_number_of(name) is not None)
             last = salvage(read_file(log_disk, f"{WAL_DIR}/{name}") or b"" for name in names)
-            if last.index or disk.exists(STORE_DIR):  # an empty note still names the folder for the next attempt
-                self._begun = new_folder(disk)
-                replace_json(disk, self._begun, LOGGED_FILE, last)
-                disk.sync_dir(".")
+        if last.index or disk.exists(STORE_DIR):  # an empty note still names the folder for the next attempt
+            self._begun = new_folder(disk)
+            replace_json(disk, self._begun, LOGGED_FILE, last)
+            disk.sync_dir(".")
 
 
 def writers_of(log: Path) -> set[int]:

@@ -175,12 +175,16 @@ def opened(path: Path) -> DataDirectory:
     return DataDirectory(path / "data", plain.model_copy(update={"nodes": (node,)}), "n1")
 
 
-def repair_with_wal_dir(path: Path, after: int | None, *, syncs: int = 1000, has_caught_up: bool = False) -> bool:
+def repair_with_wal_dir(
+    path: Path, after: int | None, *, syncs: int = 1000, has_caught_up: bool = False, has_compared: bool = True
+) -> bool:
     """Start the member and repair it; return False if the sync after `syncs` others has interrupted that."""
     with closing(opened(path)) as directory:
         try:
             directory.open()
             directory.next_incarnation()
+            for note in directory.path.glob(f"damaged.*/{LOGGED_FILE}") if has_compared else ():
+                note.unlink()
             directory.remember(directory.memory._replace(has_caught_up=has_caught_up))
             (directory.path / "store").mkdir(exist_ok=True)
         except Damaged:
@@ -198,6 +202,12 @@ def test_data_of_a_member_that_has_never_caught_up_supersedes_no_folder(tmp_path
         assert repair_with_wal_dir(tmp_path, None, has_caught_up=has_caught_up)
         for place in ("data", "ssd"):
             assert sorted(int(each.suffix[1:]) for each in (tmp_path / place).rglob("damaged.*")) == left
+
+
+def test_folder_that_is_not_compared_yet_is_not_superseded(tmp_path: Path) -> None:
+    for _ in range(2):
+        assert repair_with_wal_dir(tmp_path, None, has_caught_up=True, has_compared=False)
+    assert [*(tmp_path / "data" / "damaged.1" / "wal").glob("*.wal")]
 
 
 def test_log_in_wal_dir_stays_with_a_folder_that_is_marked_later(tmp_path: Path) -> None:

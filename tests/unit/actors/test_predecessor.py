@@ -215,6 +215,15 @@ def test_store_that_was_only_behind_is_compared_before_it_is_deleted(tmp_path: P
     assert not (tmp_path / "damaged.2").exists()
 
 
+def test_folder_of_a_repair_is_compared_although_a_snapshot_has_come_since(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("acknowledged", "")]).engine.close()
+    (tmp_path / KEPT / LOGGED_FILE).write_text("[0, 0]")
+    (tmp_path / "damaged.2").mkdir()
+    copy = store_with(tmp_path, "store", [put("after the rollback", "")])
+    with closing(copy.engine):
+        assert compare(tmp_path, copy)
+
+
 def test_revision_that_a_restore_has_raised_contradicts_nothing(tmp_path: Path) -> None:
     old, copy = store_with(tmp_path, f"{KEPT}/store", []), store_with(tmp_path, "store", [put("later", "")])
     with closing(old.engine):
