@@ -106,7 +106,7 @@ async def _check_measured_clock(client: AsyncClient, moment: datetime, found: in
     reason = "no leader has compared its clock with that of the backup's bucket"
     if error.ahead_s:
         other = last if error.ahead_s > 0 else after
-        with contextlib.suppress(Compacted, DoubtfulTime):
+        with contextlib.suppress(Compacted, DoubtfulTime, OverflowError):
             other = min(max(await client.revision_at(moment + timedelta(seconds=error.ahead_s)), after), last)
         after, last = sorted((found, other))
         differs = f"{duration_text(abs(error.ahead_s))} {'ahead of' if error.ahead_s > 0 else 'behind'}"

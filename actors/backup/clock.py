@@ -13,8 +13,8 @@ from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
 from backup.catalog import NOWHERE, History
 from backup.clocks import measurements, unmeasured, wrong_clocks
-from backup.entries import last_write
 from backup.names import Generation, Measurement, Point
+from backup.witnesses import is_needed
 from protocol.documents.status import ClockError
 from protocol.entries import Entry, time_of
 from protocol.errors import NodeError
@@ -37,6 +37,7 @@ class Clock:
 
     def __init__(self, tasks: Tasks, archive: Archive, term: int, retry_ms: int, interval_ms: int) -> None:
         self.leads_since = 0
+        """When the actor has started, on the monotonic clock."""
         self._term = term
         self._errors: tuple[ClockError, ...] = ()
         self._measured: list[Measurement] = []
@@ -62,9 +63,11 @@ class Clock:
     def on_read(self, read: LogRead, entries: Sequence[Entry], last: Point, written: int) -> None:
         """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
         before = max(self._last, self._since)
+        # The end of a lease counts too. Hash checks wait for the next upload, so they can be old.
+        inherited = (each for each in entries if each.term < self._term and time_of(each) and is_needed([each]))
         if read.is_cut and before.term < self._term and last.revision > before.revision:
             self._inherited = 0, last
-        elif write := next((each for each in entries if each.term < self._term and last_write([each])), None):
+        elif write := next(inherited, None):
             self._inherited = self._inherited[0] if self._inherited else time_of(write) or 0, last
         self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
         self._reads, self._applied, self._last, self._written = self._reads + 1, read.applied, last, written
