@@ -5,6 +5,7 @@ import contextlib
 import statistics
 import time
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Final
 
 from actd.aio import AsyncClient
@@ -17,7 +18,7 @@ from protocol.documents.status import BackupProgress, ClockError
 MEASURING_S: Final = 5.0
 POLL_S: Final = 0.25
 LEADER_S: Final = 1.0
-"""A member that is down delays the question to the leader by so much."""
+"""For so long a read looks for the leader, because a member that is down delays it as much."""
 
 
 async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> None:
@@ -69,7 +70,8 @@ async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: fl
 async def check_measured_clocks(client: AsyncClient, moment: datetime, *, is_for_writing: bool) -> None:
     """Do the part of `check_clocks` for the bucket, by the rule of `backup.clocks`. A new leader gets `MEASURING_S`."""
     give_up_at = time.monotonic() + MEASURING_S * is_for_writing
-    while not _has_measured(backup := await _progress(client)) and time.monotonic() < give_up_at:  # noqa: ASYNC110
+    ask = partial(_progress, client, MEASURING_S if is_for_writing else LEADER_S)
+    while not _has_measured(backup := await ask()) and time.monotonic() < give_up_at:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
     errors = [each for each in backup.clock_errors if not 0 < int(each.until_ms) <= moment.timestamp() * 1000]
     if not is_for_writing:  # as without a backup, a read goes on before its beginning, and while it does not work
@@ -86,11 +88,11 @@ async def check_measured_clocks(client: AsyncClient, moment: datetime, *, is_for
             await _check_measured_clock(client, moment, found, error)
 
 
-async def _progress(client: AsyncClient) -> BackupProgress:
+async def _progress(client: AsyncClient, timeout_s: float) -> BackupProgress:
     """Return the leader's; an empty one if that does not answer."""
     if (state := await client.member_status()).is_leader:
         return state.backup
-    async with Doctor(client, timeout_s=LEADER_S) as doctor:
+    async with Doctor(client, timeout_s) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
     return leader.state.backup if leader else BackupProgress()
 

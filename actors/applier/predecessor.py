@@ -103,7 +103,7 @@ class Predecessor:
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
-        # The old store is about as large. If the alarm comes without it too, or not with it, it is compared first.
+        # The old store is deleted unread only if that ends a shortage. It is about as large as this one.
         if -(size := store.state().size) < spare_bytes <= margin_bytes(size):
             with suppress(DiskFailed):
                 delete_behind(self._disk)
