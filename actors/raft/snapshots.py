@@ -288,6 +288,8 @@ class SnapshotScheduler:
             snapshot.check_later(core, configuration)
         terms = offer.terms if isinstance(offer, peer.ChainedOffer) else b""
         snapshot.check_committed(core, terms, LogPosition(offer.term, offer.index))
+        if not (core.lacks_store or core.wants_store) and core.applying < core.commit:
+            return  # the log is discarded, and only the store is left to show writes that the snapshot lacks
         offer = peer.OfferSnapshot(**offer.model_dump(exclude={"terms"}))
         if self._receiving == (sender, offer.transfer):
             # The reply was lost: the receiver repeats it.

@@ -740,6 +740,7 @@ def test_snapshot_that_lacks_a_committed_entry_is_refused(
     append = peer.AppendEntries(term=Term(1), previous=LOG_START, entries=entries, commit=commit, commit_only=False)
     driver.turn(append, sender=N2)
     driver.turn(peer.Heartbeat(term=Term(2), commit=Index(0), round=0), sender=N2)
+    driver.persist()
     terms = with_term(with_term(b"", entries[0].position), LogPosition(Term(2), Index(second_begins)))
     driver.turn(peer.ChainedOffer(**dict(offer(50)) | {"term": Term(2)}, terms=terms), sender=N2)
     assert (N2 in driver.actor.divergence.reasons) == is_refused
@@ -752,6 +753,25 @@ def test_snapshot_without_terms_is_refused_if_it_ends_in_a_term_before_a_committ
     driver.turn(append, peer.Heartbeat(term=Term(3), commit=Index(0), round=0), sender=N2)
     driver.turn(offer(50).model_copy(update={"term": Term(1)}), sender=N2)
     assert N2 in driver.actor.divergence.reasons
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+def test_snapshot_waits_until_the_store_has_the_committed_entries(has_store: bool) -> None:
+    """It replaces the log, and only the store is kept and compared with it."""
+    driver = RaftDriver(config=RaftConfig(max_unapplied_entries=1))
+    driver.open()
+    entries = tuple(Entry(Term(1), Index(index), EntryKind.NOOP, b"") for index in (1, 2))
+    if not has_store:
+        damage = StoreDamage(Damage.STORE, "cannot be opened", is_usable=False, may_repair=True)
+        driver.turn(raft_applier.StoreDamageFound(damage=damage))
+    driver.turn(peer.AppendEntries(term=1, previous=LOG_START, entries=entries, commit=2, commit_only=False), sender=N2)
+    driver.persist()
+    driver.turn(offer(50), sender=N2)
+    assert any(isinstance(effect, SpawnHelper) for effect in driver.effects) != has_store
+    if has_store:
+        driver.apply()
+        driver.turn(offer(50), sender=N2)
+    assert any(isinstance(effect, SpawnHelper) for effect in driver.effects)
 
 
 def test_offer_of_a_later_term_is_no_fault_and_waits_for_that_term(driver: RaftDriver) -> None:
