@@ -20,7 +20,7 @@ from actors.feeder.client import LocalClient
 from actors.feeder.comparison import compare_with_copy
 from actors.feeder.position import Position, feed_after
 from actors.feeder.settings import FeederSettings, read_settings
-from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, ends_of
+from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, Delay, ends_of
 from actors.supervisor.data_dir import RESTORING_DIR
 from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
 from backup.clocks import clock_error_text, clock_warning
@@ -87,7 +87,8 @@ def _text(state: SourceState) -> str:
 def _source(settings: FeederSettings, generation: int | None, delay_s: int) -> tuple[Source, Position]:
     """Return the moment to begin with. With a delay that is an old one, as far as the log leads on from it."""
     catalog = open_archive(settings.url, ()).catalog()
-    history, due_ms = catalog.choose(Target(), generation), (time.time() - delay_s) * 1000
+    history = catalog.choose(Target(), generation)
+    due_ms = Delay().due_ms(history, delay_s, time.time(), time.monotonic())
     if generation is None:
         catalog.refuse_possible_drill(history)
     history.base(Target())

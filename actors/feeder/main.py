@@ -21,7 +21,7 @@ from actors.feeder.etcd import FENCE_STANDS, TIMELY_S, EtcdFeeds, is_fenced
 from actors.feeder.learner import ASK_INTERVAL_S, ATTACH_AGAIN, COPY_ANEW, Learner
 from actors.feeder.position import Position, SourceProblem, feed_after
 from actors.feeder.settings import ENDED_SETTINGS, FeederSettings, read_settings
-from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, ends_of
+from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, Delay, ends_of
 from actors.feeder.transport import EtcdTransport, listen
 from actors.runtime.process import LOCKED_DIR, ProcessContext
 from actors.supervisor.data_dir import FEEDER_DIR, FEEDER_SETTINGS
@@ -258,6 +258,7 @@ class BackupFeeder(Feeder):
         super().__init__(settings)
         self._feeds = BackupFeeds(open_archive(settings.url, settings.identities))
         self._found: list[str] = []
+        self._delay = Delay()
         self._opened_at = time.monotonic()
         self.spawn(self._feed)
         self.spawn(self._compare)
@@ -287,7 +288,7 @@ class BackupFeeder(Feeder):
         listing_s = time.monotonic() - began
         self._found = list(feeds.problems(state))
         while state.is_following and not (position := Position.of(state)).is_paused:
-            feed = feeds.make(state, (time.time() - position.delay_s) * 1000 if position.delay_s else math.inf)
+            feed = feeds.make(state, self._delay.due_ms(feeds.history, position.delay_s, time.time(), time.monotonic()))
             if feed is None:
                 if feeds.held_ms > (time.time() + CLOCKS_S_MAX) * 1000:
                     self._found.append("the source's next write has a time in the future; check the clocks of both")

@@ -3,6 +3,7 @@
 It follows one generation, and stops at a gap: nothing shows that what comes after one continues what came before.
 """
 
+import math
 import zlib
 from collections import deque
 from collections.abc import Iterator
@@ -30,6 +31,19 @@ _OF_MEMBERS: Final = (
     CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.ASSIGN_TOKEN, CommandKind.ASSIGN_HASHED_TOKEN
 )  # fmt: skip
 """Commands that concern only the source's own members."""
+
+
+class Delay:
+    """Tells which writes are due. This machine's clock can be ahead, so the bucket's must have come as far."""
+
+    def __init__(self) -> None:
+        self._offset_s = -math.inf
+        """The bucket's time is at least so far ahead of the monotonic one."""
+
+    def due_ms(self, history: History, delay_s: int, unix_s: float, monotonic_s: float) -> float:
+        """Return the Unix time up to which they are."""
+        self._offset_s = max(self._offset_s, max(history.stored_ms.values(), default=0) / 1000 - monotonic_s)
+        return (min(unix_s, monotonic_s + self._offset_s) - delay_s) * 1000 if delay_s else math.inf
 
 
 class BackupFeeds:

@@ -7,7 +7,7 @@ import pytest
 from test_archive import World
 
 from actors.feeder.position import Position, SourceProblem, feed_after
-from actors.feeder.standby import BackupFeeds, ends_of
+from actors.feeder.standby import BackupFeeds, Delay, ends_of
 from backup.catalog import ArchiveError
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
 from protocol.documents.history import RevisionAt, Time
@@ -91,6 +91,17 @@ def test_standby_equals_its_source_through_crashes_and_stray_writes(seed: int) -
         assert contents(standby) == contents(source)
     standby.feed(feed_after(standby.state, {}, action="end", skip_to=10_000))
     assert standby.put(b"own").response.header.revision == 10_001
+
+
+@pytest.mark.parametrize("ahead_s", [0, 7200])
+def test_delay_does_not_depend_on_the_clock_of_the_standby(ahead_s: int) -> None:
+    standby, delay = Standby(source := World()), Delay()
+    source.seconds(1)
+    history = source.history()
+    written_s = max(history.stored_ms.values()) / 1000
+    for passed_s in (0, 3500, 3700):
+        standby.follow(delay.due_ms(history, 3600, written_s + ahead_s + passed_s, passed_s))
+        assert (contents(standby) == contents(source)) == (passed_s > 3600)
 
 
 def test_backup_of_a_copy_restores_a_revision_within_a_feed() -> None:
