@@ -73,9 +73,8 @@ async def check_measured_clocks(client: AsyncClient, moment: datetime, *, is_for
     ask = partial(_progress, client, MEASURING_S if is_for_writing else LEADER_S)
     while not _has_measured(backup := await ask()) and time.monotonic() < give_up_at:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
-    errors = [each for each in backup.clock_errors if not 0 < int(each.until_ms) <= moment.timestamp() * 1000]
-    if not is_for_writing:  # as without a backup, a read goes on before its beginning, and while it does not work
-        errors = [each for each in errors if each.ahead_s or (each.last and int(each.after))]
+    # As without a backup, a read goes on before its beginning, and while it does not work.
+    errors = [each for each in backup.clock_errors if is_for_writing or each.ahead_s or (each.last and int(each.after))]
     if not (errors or is_for_writing):
         return
     with contextlib.suppress(Compacted):  # then the backup is read, and tells it
@@ -103,7 +102,11 @@ def _has_measured(backup: BackupProgress) -> bool:
 
 async def _check_measured_clock(client: AsyncClient, moment: datetime, found: int, error: ClockError) -> None:
     after, last = max(int(error.after), 1), int(error.last or (await client.status()).revision)
-    if not after <= found <= last:
+    if 0 < int(error.until_ms) <= moment.timestamp() * 1000:  # they were all made by then, whatever their times say
+        if found >= last:
+            return
+        after, last = found, (await client.status()).revision
+    elif not after <= found <= last:
         return
     reason = "no leader has compared its clock with that of the backup's bucket"
     if error.ahead_s:

@@ -233,7 +233,7 @@ class Undo:
 
     async def _watch(self, revision: int) -> list[_Versions]:
         """Return the changes of a revision; raise `TimeoutError` if no event shows them, or that there are none."""
-        changes: list[_Versions] = []
+        changes: dict[bytes, _Versions] = {}
         watch = self.client.watch(*self._range, start_revision=revision, prev_kv=True, timeout_s=SILENCE_S)
         try:
             async with watch as events, asyncio.timeout(SILENCE_S) as limit:
@@ -242,12 +242,14 @@ class Undo:
                         break
                     if event.previous is None and event.pair.version != 1:
                         raise Compacted("the revision before it is compacted")
-                    changes.append((event.key, event.previous, event.pair if event.kind == "put" else None))
+                    # A transaction can delete a range, and put one of its keys.
+                    old = changes[event.key][1] if event.key in changes else event.previous
+                    changes[event.key] = event.key, old, event.pair if event.kind == "put" else None
                     limit.reschedule(0)  # a revision arrives as a whole, so to wait means that it has ended
         except TimeoutError:
             if not changes:
                 raise
-        return changes
+        return list(changes.values())
 
     async def _with_v2_leases(self, batch: list[_Versions]) -> list[_Versions]:
         """Return the versions with `V2_LEASE` in those that expire. The cluster is not asked about a backup's."""

@@ -519,7 +519,15 @@ class History:
 
     def refusal_of(self, target: Target, last: Point) -> ArchiveError:
         """Return `refusal`, unless `last` has no sure time: then it can be after the wanted one, and is no remedy."""
-        if target.unix_ms is None or (not last.is_doubtful and last == self._corrected(last)):
+        if target.unix_ms is None:
+            return self.refusal(last)
+        behind_ms = max([0, *(-(note.measurement.ahead_ms or 0) for note in self.notes("clock") if note.measurement)])
+        if behind_ms > STEP_MS_MAX and last.unix_ms + behind_ms > target.unix_ms:
+            return ArchiveError(
+                f"the cluster's clock was up to {round(behind_ms / 1000)} s behind the bucket's, so {point_text(last)} "
+                "can be before or after that time; give a revision, which a time that is so much earlier names"
+            )
+        if not last.is_doubtful and last == self._corrected(last):
             return self.refusal(last)
         return ArchiveError(
             f"the backup has no sure time after that, as far as it leads (revision {last.revision}); give a revision"

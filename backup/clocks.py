@@ -32,8 +32,8 @@ class WrongClock(NamedTuple):
 
     def can_mislead(self, unix_ms: int, first: Point, last: Point) -> bool:
         """Return whether it matters for a time that the log gives an entry from `first` to `last`."""
-        if 0 < self.until_ms <= unix_ms:
-            return False
+        if self.last and 0 < self.until_ms <= unix_ms:  # they were all made by then, whatever their times say
+            return first.revision < self.last.revision
         # By revisions, because hash checks and elections can lie between it and that entry.
         return self.after.revision <= last.revision and (self.last is None or first.revision <= self.last.revision)
 
@@ -70,7 +70,8 @@ def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
 
 def misleading(history: History, unix_ms: int, first: Point, last: Point) -> list[WrongClock]:
     clocks = wrong_clocks(measurements(history) + unmeasured(history))
-    return [each for each in clocks if each.can_mislead(unix_ms, first, last)]
+    found = [each for each in clocks if each.can_mislead(unix_ms, first, last)]
+    return [each._replace(after=first, last=None) if 0 < each.until_ms <= unix_ms else each for each in found]
 
 
 def _around(history: History, unix_ms: int) -> tuple[Point, Point]:

@@ -584,8 +584,8 @@ def main(
         int | None,
         typer.Option(
             min=0,
-            help="increase the revision by this number, so that it is higher than any that clients have seen. With a "
-            "URL it is a billion or more, and compacts the history; 0 keeps revisions and history",
+            help="increase the revision by this number, so that it is higher than any that clients have seen, and "
+            "compact the history. With a URL it is a billion or more; 0 keeps revisions and history",
         ),
     ] = None,
     mark_compacted: Annotated[
@@ -613,6 +613,7 @@ def main(
         nodes = [node_of_flags(flags | {"data-dir": data_dir})]
     if not is_url:
         bump = 0 if bump_revision is None and not mark_compacted else bump_revision
+        mark_compacted |= bool(bump)  # the lost cluster can have used the skipped revisions
         return restore_from_file(Path(source), nodes, bump, mark_compacted=mark_compacted, skip=skip_hash_check)
     if node and len(nodes) > 1:
         raise ConfigError("from a URL, restore one --node; the others join it")

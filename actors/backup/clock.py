@@ -43,7 +43,7 @@ class Clock:
         self._measured: list[Measurement] = []
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
-        """Writes from before the generation, and of leaders that have not measured. A merge would hide their terms."""
+        """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
         self._inherited: tuple[int, Point] | None = None
         """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
@@ -75,8 +75,8 @@ class Clock:
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
         self._since, self._unnoted = since, unmeasured(history)
-        if not history.points and since.revision > 1:
-            self._unnoted.append(Measurement(NOWHERE, since, None))
+        if since.revision > 1 and all(each.ahead_ms is None for each in measurements(history)):
+            self._unnoted = [Measurement(NOWHERE, since, None)]
         self._learn(*measurements(history))
         self._tasks.add("clock", self._keep_measuring(history.generation, is_held), self._tasks.now)
 

@@ -280,6 +280,13 @@ def test_undo_of_a_deletion_spares_a_key_that_was_made_and_deleted_again(client:
     assert "look through" not in undone.err
 
 
+def test_undo_of_a_revision_that_has_changed_a_key_twice(client: Client) -> None:
+    client.txn().then(Put("\xff/a", "old"), Put("\xff/b", "old")).commit()
+    revision = client.txn().then(Delete("\xff/", b"\0"), Put("\xff/a", "new")).commit().revision
+    assert ctl("undo", "--revision", revision, "--yes").lines[-2] == "1 to restore, 1 to revert, 0 to delete"
+    assert set(contents(client, "\xff/").values()) == {b"old"}
+
+
 def test_undo_spares_a_key_that_is_made_and_deleted_while_it_asks(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

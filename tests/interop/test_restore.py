@@ -217,7 +217,7 @@ def test_cluster_starts_with_a_snapshot_of_real_etcd(tmp_path: Path) -> None:
         etcdctl(f"--endpoints={address}", "snapshot", "save", str(snapshot))
         endpoint.channel.close()
     with running(Cluster(tmp_path / "restored", nodes=1)) as cluster:
-        printed = restore(snapshot, cluster, "--bump-revision=1000", "--mark-compacted")
+        printed = restore(snapshot, cluster, "--bump-revision=1000")
         assert "leases 2" in printed, printed
         cluster.start()
         endpoint = GrpcEndpoint(cluster.client_address("n1"))

@@ -20,7 +20,7 @@ from backup.catalog import NOWHERE, ArchiveError, History, Target
 from backup.clocks import clock_warning, measurements, misleading, unmeasured
 from backup.reading import check_clock
 from protocol.documents.gauges import from_gauges, to_gauges
-from protocol.documents.status import BackupProgress
+from protocol.documents.status import BackupProgress, ClockError
 from protocol.entries import EntryKind
 from testing.simulator.storage.recorder import GENERATION, START_MS
 
@@ -39,7 +39,7 @@ class Timed(Leader):
             self.read = self.read.model_copy(update={"unix_ms": START_MS + self._now + 100 + self.ahead_ms})
             self.run(50)
         history = Archive(self.bucket).catalog().histories[GENERATION]
-        return [round(each.ahead_ms / 1000) for each in measurements(history)]
+        return [round(each.ahead_ms / 1000) for each in measurements(history) if each.ahead_ms is not None]
 
     def write(self) -> None:
         store = self.store
@@ -156,8 +156,8 @@ def test_term_without_a_measurement_is_refused_and_only_an_older_backup_is_a_war
 def test_first_measurement_also_counts_before_its_generation() -> None:
     leader = Timed(-60_000)
     leader.wait(2000)
-    (first,) = measurements(Archive(leader.bucket).catalog().histories[GENERATION])
-    assert first.since == NOWHERE
+    noted = measurements(Archive(leader.bucket).catalog().histories[GENERATION])
+    assert [each.since for each in noted if each.ahead_ms] == [NOWHERE]
 
 
 def test_slow_bucket_still_shows_a_large_error() -> None:
@@ -173,18 +173,20 @@ def test_slow_bucket_still_shows_a_large_error() -> None:
 
 
 @pytest.mark.parametrize(
-    ("way", "later_s", "is_noted"), [("log", 3, False), ("log", 600, True), ("cut", 3, True), ("generation", 3, True)]
+    ("way", "later_s", "is_noted"),
+    [("log", 3, False), ("log", 600, True), ("cut", 3, True), ("generation", 3, True), ("no note", 3, True)],
 )
 def test_leader_vouches_only_for_the_writes_just_before_it(way: str, later_s: int, *, is_noted: bool) -> None:
     """The earlier leader has measured once. Its clock can have stood still since, or another one has led."""
     world = World()
     world.seconds(1)
+    unnoted = world.history()
     world.measure(0)
     since, history = world.point, world.history()
     world.put(b"key")
     clock, began_ms = Clock(Tasks(), world.archive, world.term + 1, 1000, 60_000), world.point.unix_ms + 1000 * later_s
-    if way == "generation":
-        clock.start(History(GENERATION, []), world.point, bool)
+    if way in ("generation", "no note"):
+        clock.start(History(GENERATION, []) if way == "generation" else unnoted, world.point, bool)
     else:
         clock.start(history, since, bool)
         read = Mock(unix_ms=None, is_cut=way == "cut")
@@ -194,6 +196,25 @@ def test_leader_vouches_only_for_the_writes_just_before_it(way: str, later_s: in
     assert [int(each.until_ms) for each in clock.errors if each.last] == [began_ms] * is_noted
     for unix_ms, is_unsure in ((began_ms - 1, is_noted), (began_ms, False)):
         assert bool(misleading(world.history(), unix_ms, world.point, world.point)) == is_unsure
+    assert bool(misleading(world.history(), began_ms, since, since)) == is_noted, "it was made, but has a later time"
+
+
+@pytest.mark.parametrize(("found", "is_refused"), [(2, True), (3, False)])
+def test_history_refuses_a_time_before_a_write_that_was_made_by_then(found: int, *, is_refused: bool) -> None:
+    backup = BackupProgress(generation=1, clock_errors=(ClockError(after="2", last="3", until_ms="1", ahead_s=0),))
+    client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=backup)))
+    client.revision_at.return_value, client.status.return_value = found, Mock(revision=9)
+    with pytest.raises(DoubtfulTime, match="from 2 to 9") if is_refused else nullcontext():
+        asyncio.run(check_measured_clocks(client, datetime.now(UTC), is_for_writing=True))
+
+
+@pytest.mark.parametrize(("behind_s", "is_named"), [(0, True), (30, True), (3600, False)])
+def test_refusal_names_no_moment_that_can_be_after_the_time(behind_s: int, *, is_named: bool) -> None:
+    world = World()
+    world.seconds(2)
+    world.measure(-1000 * behind_s)
+    with pytest.raises(ArchiveError, match="latest moment before it" if is_named else "3600 s behind"):
+        world.history().base(Target(unix_ms=world.unix_ms + 60_000))
 
 
 def test_term_without_a_measurement_is_one_stretch() -> None:
