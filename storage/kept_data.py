@@ -27,6 +27,8 @@ KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
 """In a store that was only behind, and is a witness for the snapshot in its place."""
+COMPARED_FILE: Final = f"{STORE_DIR}/COMPARED"
+"""In a store that a copy has been compared with."""
 LOGGED_FILE: Final = "logged.json"
 """In a folder, until the copy is compared with it: term and index of the last committed entry of its log."""
 
@@ -150,8 +152,13 @@ def move_aside(
 
 
 def uncompared_folders(disk: Disk) -> list[str]:
-    """Return the folders of repairs that no copy has been compared with; the oldest first."""
-    return [each for each in kept_folders(disk).values() if disk.exists(f"{each}/{LOGGED_FILE}")]
+    """Return the folders whose log or store no copy has been compared with; the oldest first."""
+    folders = kept_folders(disk).values()
+    return [each for each in folders if disk.exists(f"{each}/{LOGGED_FILE}") or has_uncompared_store(disk, each)]
+
+
+def has_uncompared_store(disk: Disk, folder: str) -> bool:
+    return disk.exists(f"{folder}/{STORE_DIR}") and not disk.exists(f"{folder}/{COMPARED_FILE}")
 
 
 def behind_folders(disk: Disk) -> list[str]:

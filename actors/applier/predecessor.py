@@ -14,7 +14,7 @@ from typing import Final
 
 from pydantic import TypeAdapter
 
-from actors.applier.damage import UNREADABLE_FILE
+from actors.applier.damage import UNAGREED_FILE, UNREADABLE_FILE
 from actors.runtime.effects import Effect, Log
 from actors.runtime.internal_errors import InternalErrors
 from protocol.damage import Damage
@@ -24,17 +24,18 @@ from protocol.messages.raft_applier import DirectoryBound
 from protocol.terms import contradict
 from protocol.timeline import History, Relation, compare, is_one_log, may_be_same, unpack_lineage
 from protocol.types import Index
-from storage.auth.store import auth_state_of
+from storage.auth.store import AuthStore
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import classifying, is_of_disk
 from storage.hash import rights_crc, superseded_by
 from storage.kept_data import (
     BEHIND_FILE,
+    COMPARED_FILE,
     LOGGED_FILE,
     Unshared,
-    behind_folders,
     delete_behind,
+    has_uncompared_store,
     kept_folders,
     read_mark,
     read_stories,
@@ -45,24 +46,28 @@ from storage.kept_data import (
 from storage.mvcc.records import (
     KV,
     KV_END,
+    LEASE,
+    LEASE_END,
     LINEAGE_KEY,
     LOG,
-    LOG_END,
     LOST,
     LOST_KEY,
     STATE_KEY,
     key_value_bytes,
+    log_key,
     main_and_sub,
+    parse_lease_key,
     record_key,
+    unpack_lease,
     unpack_state,
 )
 from storage.mvcc.stamps import doubt_of, has_open_gap, stamp_of
 from storage.mvcc.store import MvccStore, terms_of
 from storage.mvcc.values import with_value
+from storage.mvcc.write_batch import UnwrittenChanges
 from storage.snapshot_dirs import STORE_DIR
 from storage.volumes import margin_bytes
 
-COMPARED_FILE: Final = "COMPARED"
 ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
 CONTRADICTED: Final = "the copy in its place has"
 """The reason in a mark begins so after a contradiction."""
@@ -110,13 +115,10 @@ class Predecessor:
         folder = self._folder()
         store.is_unconfirmed = (bool(folder) and not self._was_behind(folder)) or self._is_held()
         # A snapshot or another repair can come before a comparison has ended.
-        if folders := [*dict.fromkeys(filter(None, (folder, *self._uncompared())))]:
-            self._slices = self._compare_all(folders, store.engine)
+        if folders := uncompared_folders(self._disk):
+            self._slices = self._compare_all(folders[::-1], store.engine)
         if folder and (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
             self.note_only_witness()  # after a recovery all other stores are copies of one
-
-    def _uncompared(self) -> list[str]:
-        return [*filter(self._awaits, behind_folders(self._disk)), *uncompared_folders(self._disk)]
 
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
@@ -151,12 +153,10 @@ class Predecessor:
     def _folder(self) -> str:
         """Return the folder of the last repair if its store or log is not compared yet; otherwise ""."""
         folder = max(kept_folders(self._disk).items(), default=(0, ""))[1]
-        return folder if folder and (self._awaits(folder) or self._disk.exists(f"{folder}/{LOGGED_FILE}")) else ""
+        return folder if folder in uncompared_folders(self._disk) else ""
 
     def _awaits(self, folder: str) -> bool:
-        """Return whether the folder has a store that is not compared yet."""
-        old = f"{folder}/{STORE_DIR}"
-        return self._disk.exists(old) and not self._disk.exists(f"{old}/{COMPARED_FILE}")
+        return has_uncompared_store(self._disk, folder)
 
     def has_work(self, store: MvccStore) -> bool:
         """The check by the other members comes first, because the member's vote waits for it."""
@@ -199,15 +199,17 @@ class Predecessor:
         if failure and self._has_no_other(folder):
             reason = f"the copy in its place may differ: no third store has confirmed it, and this one fails: {failure}"
         with suppress(DiskFailed):  # the next start tries again
+            if not (reason or is_marked) and read_file(self._disk, f"{folder}/{UNAGREED_FILE}"):
+                reason = "it has differed from another member's store, and no witness has decided who is right"
             if reason:
                 after, store = (mark.after, mark.store) if mark else (0, 0)
                 reason += "; `export --all` has all its keys" * (after > 0)
                 write_mark(self._disk, folder, Unshared(after, store, self._unix_ms() // 1000, reason))
             if self._awaits(folder):
-                write_file(self._disk, f"{folder}/{STORE_DIR}/{COMPARED_FILE}", b"")
+                write_file(self._disk, f"{folder}/{COMPARED_FILE}", b"")
             if self._disk.exists(logged := f"{folder}/{LOGGED_FILE}"):
                 self._disk.remove(logged)
-            delete_behind(self._disk, spared=self._uncompared())
+            delete_behind(self._disk, spared=uncompared_folders(self._disk))
         if what:
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:
@@ -268,6 +270,14 @@ def _parting(old: Engine, copy: Engine) -> tuple[bool, int]:
     return bool(own and later) and not may_be_same(own[-1].id, later[-1].id), 0
 
 
+def _recovered_at(old: Engine, copy: Engine) -> int:
+    """Return the last revision that is sure to be common, if only recoveries lead from `old` to the copy; or 0."""
+    own, later = ([each.id for each in unpack_lineage(store.get(LINEAGE_KEY))] for store in (old, copy))
+    known, lost = (list(LOST.iter_unpack(store.get(LOST_KEY) or b"")) for store in (old, copy))
+    count = len(lost) - len(known)
+    return int(lost[-count][0]) if 0 < count < len(later) and own[-1:] == [later[-count - 1]] else 0
+
+
 def _continues_log(old: Engine, copy: Engine) -> bool:
     found = compare(*(History(unpack_lineage(each.get(LINEAGE_KEY)), LOG_START) for each in (old, copy)))
     return found.relation is not Relation.UNRELATED and not found.ours and is_one_log(found.theirs)
@@ -315,34 +325,59 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
     is_past = not has_parted and revision <= copied.revision
     if not (has_parted or is_past) and state.applied <= copied.applied:
         return f"revision {copied.revision}, although it has applied the entries that have led to {revision} here"
+    shared = revision if is_past else min(_recovered_at(old, copy), revision)
     with _past_wrong_checksums(old):
-        is_applied = is_past and state.applied <= copied.applied
+        is_applied = state.applied <= copied.applied if is_past else shared > 0 and not is_marked
         if (is_past or has_parted) and _has_other_rights(old, copy, is_applied=is_applied):
             return "other users or roles"
     budget, start = SliceBudget(copy.timings), KV
     while True:
         for key, row in copy.scan(start, KV_END):
             record = with_value(copy, row)
-            if _contradicts(old, copy, key, record, revision if is_past else 0, shared_ms):
+            if _contradicts(old, copy, key, record, shared, shared_ms):
                 return f"another value for {record_key(record)[:KEY_BYTES_SHOWN]!r}"
             if budget.is_spent_by(record, lookups=3):
                 start = key + b"\0"
                 break
         else:
-            missing = yield from _first_missing(old, copy, revision, is_past=is_past)
-            return missing or ((yield from _first_changed(old, copy)) if is_past else "")
+            if (missing := (yield from _first_missing(old, copy, revision, shared))) or not shared:
+                return missing
+            return (yield from _first_changed(old, copy, shared)) or (yield from _first_lease(old, copy))
         yield []
 
 
 def _has_other_rights(old: Engine, copy: Engine, *, is_applied: bool) -> bool:
-    """`is_applied`: the copy has applied all entries of `old`. Each change raises their revision, except enabling."""
-    (was_enabled, before), (is_enabled, now) = auth_state_of(old), auth_state_of(copy)
-    if now != before:
-        return is_applied and now < before
-    return rights_crc(old) != rights_crc(copy) or (is_applied and was_enabled and not is_enabled)
+    """`is_applied`: the copy has applied all changes of `old`.
+
+    Each one raises their revision, except enabling, and changes one user or role. A deleted role also leaves its users.
+    """
+    before, now = (AuthStore(each, UnwrittenChanges(each)) for each in (old, copy))
+    is_unchanged = now.revision == before.revision
+    if is_unchanged and (rights_crc(old) != rights_crc(copy) or (is_applied and before.enabled and not now.enabled)):
+        return True
+    users = {name: (user, now.users[name]) for name, user in before.users.items() if name in now.users}
+    changes = len(before.users.keys() ^ now.users.keys())
+    changes += sum(not set(later.roles) <= set(user.roles) for user, later in users.values())
+    changes += sum(before.roles.get(name) != now.roles.get(name) for name in before.roles.keys() | now.roles.keys())
+    kept = [users[name] for name, _ in before.password_since.items() & now.password_since.items() if name in users]
+    has_other_password = any(user.password != later.password for user, later in kept)
+    return is_applied and (has_other_password or changes > now.revision - before.revision)
 
 
-def _first_missing(old: Engine, copy: Engine, revision: int, *, is_past: bool) -> Generator[list[Effect], None, str]:
+def _first_lease(old: Engine, copy: Engine) -> Generator[list[Effect], None, str]:
+    """Return in words a lease to which one entry has given two times to live."""
+    budget = SliceBudget(copy.timings)
+    with _past_wrong_checksums(old):
+        for key, row in old.scan(LEASE, LEASE_END):
+            own, copied = unpack_lease(row), unpack_lease(copy.get(key) or row)
+            if own.granted == copied.granted and own.ttl_s != copied.ttl_s:
+                return f"another time to live for the lease {parse_lease_key(key):x}"
+            if budget.is_spent_by(row, lookups=1):
+                yield []
+    return ""
+
+
+def _first_missing(old: Engine, copy: Engine, revision: int, shared: int) -> Generator[list[Effect], None, str]:
     """Return in words a key that `old` has at its last `revision`, and that the copy had lost by then."""
     budget, after = SliceBudget(copy.timings), KV
     while after:
@@ -350,7 +385,7 @@ def _first_missing(old: Engine, copy: Engine, revision: int, *, is_past: bool) -
         with _past_wrong_checksums(old):
             for key, row in old.scan(after + b"\0", KV_END):
                 after = key
-                if _is_missing(old, copy, row, revision, is_past=is_past):
+                if _is_missing(old, copy, row, revision, shared):
                     return f"lost the key {record_key(row)[:KEY_BYTES_SHOWN]!r}"
                 if budget.is_spent_by(row, lookups=3):
                     yield []
@@ -359,11 +394,11 @@ def _first_missing(old: Engine, copy: Engine, revision: int, *, is_past: bool) -
     return ""
 
 
-def _first_changed(old: Engine, copy: Engine) -> Generator[list[Effect], None, str]:
+def _first_changed(old: Engine, copy: Engine, shared: int) -> Generator[list[Effect], None, str]:
     """Return in words a version of their common history that differs. Later writes can have been made from it."""
     budget = SliceBudget(copy.timings)
     with _past_wrong_checksums(old):
-        for key, row in old.scan(LOG, LOG_END):
+        for key, row in old.scan(LOG, log_key(shared + 1, 0)):
             copied = copy.get(key)  # none if it is compacted
             if copied not in (None, row) and with_value(old, row) != with_value(copy, copied or row):
                 return f"another value for {record_key(row)[:KEY_BYTES_SHOWN]!r} at revision {main_and_sub(row)[0]}"
@@ -372,16 +407,15 @@ def _first_changed(old: Engine, copy: Engine) -> Generator[list[Effect], None, s
     return ""
 
 
-def _is_missing(old: Engine, copy: Engine, row: bytes, revision: int, *, is_past: bool) -> bool:
+def _is_missing(old: Engine, copy: Engine, row: bytes, revision: int, shared: int) -> bool:
     version, current = main_and_sub(row), copy.get(KV + record_key(row))
     if current is not None and main_and_sub(current) == version:
         return False
     ended = superseded_by(copy, row)
-    if not ended and unpack_state(copy.get(STATE_KEY)).compacted > (revision if is_past else version[0]):
+    if not ended and unpack_state(copy.get(STATE_KEY)).compacted > max(shared, version[0]):
         return False  # a later change can have been compacted
-    if is_past or ended > revision:
-        return ended <= revision
-    return _is_common(old, copy, ended or version[0])
+    changed = ended or version[0]
+    return changed <= shared or (changed <= revision and _is_common(old, copy, changed))
 
 
 def _is_common(old: Engine, copy: Engine, revision: int) -> bool:
@@ -402,18 +436,20 @@ def _time_of(engine: Engine, revision: int) -> int:
     return stamp.unix_ms if stamp else 0
 
 
-def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, past_revision: int, shared_ms: int) -> bool:
-    """Return whether `old` has other contents in this version of a key, or lacks a version up to `past_revision`.
+def _contradicts(old: Engine, copy: Engine, key: bytes, record: bytes, shared: int, shared_ms: int) -> bool:
+    """Return whether `old` has other contents in this version of a key, or did not have it at the revision `shared`.
 
-    Up to `shared_ms` the two histories are known to be one.
+    Up to that, and to the time `shared_ms`, the two histories are known to be one.
     """
     revision = main_and_sub(record)[0]
     with _past_wrong_checksums(old):
         row = old.get(key)
         if row is None or main_and_sub(row) != main_and_sub(record):
-            return revision <= past_revision
+            if revision > shared:
+                return False
+            return (superseded_by(old, record) or unpack_state(old.get(STATE_KEY)).compacted) <= shared
         if key_value_bytes(with_value(old, row)) != key_value_bytes(record):
             own, copied = (_time_of(each, revision) for each in (old, copy))
             is_shared = _is_common(old, copy, revision) if own and copied else not 0 < shared_ms < max(own, copied)
-            return past_revision > 0 or is_shared
+            return revision <= shared or is_shared
     return False

@@ -611,7 +611,9 @@ class DataDirectory:
         assert joined is not None, "the repair was granted"
         self.check_locked()
         try:
-            # First, because after a crash in between only this timeline can repair what is left.
+            if (mark := repair.unshared(disk, int(time.time()))) and any(map(disk.exists, DATA)):
+                mark_folder(disk, DATA, mark)  # only the old timeline shows that it is needed
+            # Before anything moves, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
             # After a volume has come late, log and store are no pair, and their partners are in the older folders.
             supersedes = self.memory.has_caught_up and writers_of(self.path / WAL_DIR) <= {self.store}
@@ -619,7 +621,7 @@ class DataDirectory:
             take_back_log(self.path / WAL_DIR, self.store)
             is_unlinked = not disk.exists(WAL_DIR) and self._has_lost_link(joined)
             repair.note_log(disk, PosixDisk(self._log_parent) if is_unlinked else disk)
-            log = self._move_linked_log(repair.unshared(disk, int(time.time())), joined, supersedes=supersedes)
+            log = self._move_linked_log(mark, joined, supersedes=supersedes)
             story = repair.set_aside(disk, int(time.time()), supersedes=supersedes)
             kept = story.kept or (new_folder(disk) if log else "")
             if log and not os.path.lexists(link := self.path / kept / WAL_DIR):

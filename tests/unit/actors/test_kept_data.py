@@ -29,6 +29,7 @@ from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.engine.disk import Disk, PosixDisk, read_file, write_file
 from storage.kept_data import (
+    COMPARED_FILE,
     LOGGED_FILE,
     MARK_FILE,
     Unshared,
@@ -163,6 +164,7 @@ def test_later_repairs_keep_marked_folders_and_do_not_inherit_their_mark() -> No
     for store, after in ((5, 7), (6, 0), (5, None), (8, None)):
         fill(disk)
         granted(store, after).set_aside(disk, 0, supersedes=True)
+        write_file(disk, f"{max(kept_folders(disk).values())}/{COMPARED_FILE}", b"")
         if after == 0:
             disk.flip_bit(f"damaged.2/{MARK_FILE}", 0)
     assert disk.list("") == ["damaged.1", "damaged.2", "damaged.4", "repairs.json"]
@@ -185,6 +187,8 @@ def repair_with_wal_dir(
             directory.next_incarnation()
             for note in directory.path.glob(f"damaged.*/{LOGGED_FILE}") if has_compared else ():
                 note.unlink()
+            for store in directory.path.glob(f"damaged.*/{STORE_DIR}") if has_compared else ():
+                (store.parent / COMPARED_FILE).touch()
             directory.remember(directory.memory._replace(has_caught_up=has_caught_up))
             (directory.path / "store").mkdir(exist_ok=True)
         except Damaged:
@@ -202,6 +206,14 @@ def test_data_of_a_member_that_has_never_caught_up_supersedes_no_folder(tmp_path
         assert repair_with_wal_dir(tmp_path, None, has_caught_up=has_caught_up)
         for place in ("data", "ssd"):
             assert sorted(int(each.suffix[1:]) for each in (tmp_path / place).rglob("damaged.*")) == left
+
+
+def test_mark_is_durable_before_the_directory_names_the_new_timeline(tmp_path: Path) -> None:
+    """The next attempt would take that for its own, and see no writes of another one."""
+    with mock.patch("actors.supervisor.data_dir.take_back_log", side_effect=OSError(5, "crash")):
+        assert not repair_with_wal_dir(tmp_path, 7)
+    assert repair_with_wal_dir(tmp_path, None)
+    assert unshared_folders(PosixDisk(tmp_path / "data")) == ["damaged.1"]
 
 
 def test_folder_that_is_not_compared_yet_is_not_superseded(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import msgpack
 import pytest
 
+from actors.applier.damage import UNAGREED_FILE
 from actors.applier.predecessor import Predecessor
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
@@ -23,7 +24,7 @@ from protocol.types import NO_MEMBER, ClusterId, Index, Term
 from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import BEHIND_FILE, LOGGED_FILE, MARK_FILE, Unshared, read_mark, write_mark
+from storage.kept_data import BEHIND_FILE, LOGGED_FILE, MARK_FILE, Unshared, move_aside, read_mark, write_mark
 from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STAGE_DIR
@@ -49,11 +50,27 @@ def role(name: str) -> list[int | bytes]:
     return [CommandKind.ROLE_ADD, rpc.AuthRoleAddRequest(name=name).SerializeToString()]
 
 
+def user(name: str, password: str) -> list[int | bytes]:
+    return [CommandKind.USER_ADD, rpc.AuthUserAddRequest(name=name, hashedPassword=password).SerializeToString()]
+
+
+def grant(name: str, role: str) -> list[int | bytes]:
+    return [CommandKind.USER_GRANT_ROLE, rpc.AuthUserGrantRoleRequest(user=name, role=role).SerializeToString()]
+
+
+def drop(role: str) -> list[int | bytes]:
+    return [CommandKind.ROLE_DELETE, rpc.AuthRoleDeleteRequest(role=role).SerializeToString()]
+
+
+def lease(ttl_s: int) -> list[int | bytes]:
+    return [CommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=ttl_s).SerializeToString()]
+
+
 def store_with(root: Path, path: str, commands: list[list[int | bytes]], last_ms: int = 0) -> MvccStore:
     """Return an open store with many keys, which need several slices, and then `commands`; the last `last_ms` later."""
     (root / path).mkdir(parents=True)
     store = MvccStore(RocksEngine(root, path, StorageConfig()), ClusterId(1), NO_MEMBER)
-    store.version = V0_4
+    store.version, store.auth.notes_passwords = V0_4, True
     for index, command in enumerate([*(put(f"key {at}", "") for at in range(300)), *commands], 1):
         unix_ms = 1000 + index + last_ms * (index == 300 + len(commands))
         data = with_time(encode_batch(Origin(1, 1, index), command), unix_ms)
@@ -76,6 +93,10 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000, bound_by: int | N
     return mark.reason if mark else ""
 
 
+TEAM = [role("team"), *(each for name in "abc" for each in (user(name, "AAAA"), grant(name, "team")))]
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
 @pytest.mark.parametrize(
     ("old", "new", "found"),
     [
@@ -93,20 +114,34 @@ def compare(root: Path, copy: MvccStore, slices: int = 10_000, bound_by: int | N
         ([delete("key 7")], [delete("key 7"), delete("key 70")], ""),
         ([delete("key 7")], [delete("key 7"), delete("key 70"), put("more", ""), compact(304)], ""),
         ([put("last", "100")], [delete("no such key")], "revision 301, although"),
+        ([put("last", "100"), compact(302)], [put("lasu", "100"), compact(302)], "another value for b'lasu'"),
+        ([delete("key 7", "key 71")], [delete("key 7")], "another value for b'key 70'"),
+        ([role("reader")], [role("writer"), user("later", "AAAA")], "other users or roles"),
+        ([user("app", "AAAA")], [user("app", "AAAB"), role("later")], "other users or roles"),
+        (TEAM, [*TEAM, drop("team")], ""),
+        ([lease(600)], [lease(20)], "time to live for the lease 7"),
     ],
     ids=[
         *("later writes", "value", "large value", "overwritten value", "key", "the copy is behind", "rights"),
         *("skipped change of rights", "the copy is behind with rights"),
         *("deleted too much", "and compacted", "later deletion", "compacted later deletion", "skipped write"),
+        *("key before a common compaction", "deleted too little", "rights and a later user", "password"),
+        *("later deletion of a role", "lease"),
     ],
 )
 def test_only_the_same_version_with_other_contents_is_a_contradiction(
-    tmp_path: Path, old: list[list[int | bytes]], new: list[list[int | bytes]], found: str
+    tmp_path: Path, old: list[list[int | bytes]], new: list[list[int | bytes]], found: str, *, is_recovered: bool
 ) -> None:
-    store_with(tmp_path, f"{KEPT}/store", old).engine.close()
-    copy = store_with(tmp_path, "store", new)
+    kept, copy = store_with(tmp_path, f"{KEPT}/store", old), store_with(tmp_path, "store", new)
     while copy.compacting:
         copy.compact_step(1000)
+    if is_recovered and copy.applied >= kept.applied and copy.revision >= kept.revision:
+        last = LogPosition(Term(1), kept.applied)
+        lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RECOVERY, last, last.index, 1, 1)
+        copy.engine.write([(LINEAGE_KEY, msgpack.packb(lineage)), (LOST_KEY, LOST.pack(kept.revision, 10**9))])
+        kept.apply(Entry(Term(2), Index(kept.applied + 1), EntryKind.NOOP, b""))  # the survivor has missed an election
+        kept.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
+    kept.engine.close()
     with closing(copy.engine):
         reason = compare(tmp_path, copy)
     assert found in reason
@@ -222,6 +257,38 @@ def test_folder_of_a_repair_is_compared_although_a_snapshot_has_come_since(tmp_p
     copy = store_with(tmp_path, "store", [put("after the rollback", "")])
     with closing(copy.engine):
         assert compare(tmp_path, copy)
+
+
+def test_store_is_kept_until_it_is_compared_also_if_its_copy_is_damaged_too(tmp_path: Path) -> None:
+    for value in ("100", "900"):
+        store_with(tmp_path, "store", [put("last", value)]).engine.close()
+        move_aside(PosixDisk(tmp_path), ("store",))
+    copy = store_with(tmp_path, "store", [put("last", "900")])
+    with closing(copy.engine):
+        assert "another value" in compare(tmp_path, copy)
+
+
+def test_damaged_store_is_marked_if_a_difference_was_undecided(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", []).engine.close()
+    (tmp_path / KEPT / UNAGREED_FILE).write_text("doubted")
+    copy = store_with(tmp_path, "store", [])
+    with closing(copy.engine):
+        assert "no witness has decided" in compare(tmp_path, copy)
+
+
+def test_own_writes_after_a_recovery_contradict_nothing(tmp_path: Path) -> None:
+    own = [put("key 1", "own"), delete("key 2"), put("own", ""), role("own"), compact(304)]
+    lineage = branched(EMPTY_LINEAGE, TimelineOrigin.RECOVERY, LogPosition(Term(1), Index(300)), Index(300), 1, 1)
+    write = [(LINEAGE_KEY, msgpack.packb(lineage)), (LOST_KEY, LOST.pack(301, 10**9))]
+    old, copy = store_with(tmp_path, f"{KEPT}/store", own), store_with(tmp_path, "store", [put("key 3", "other")])
+    with closing(old.engine):
+        while old.compacting:
+            old.compact_step(1000)
+        old.engine.write([(LINEAGE_KEY, msgpack.packb(lineage[:1]))])
+    write_mark(PosixDisk(tmp_path), KEPT, Unshared(300, 5, 0, "parted"))
+    with closing(copy.engine):
+        copy.engine.write(write)
+        assert compare(tmp_path, copy) == "parted"
 
 
 def test_revision_that_a_restore_has_raised_contradicts_nothing(tmp_path: Path) -> None:
