@@ -23,6 +23,7 @@ from commands.command import Command
 from commands.local_node import DataDir, member_directory
 from commands.snapshot import copy_store, whole_log
 from config.cluster import StorageConfig
+from protocol.documents.history import V2_LEASE
 from protocol.entries import Entry, EntryKind, time_of
 from protocol.errors import Corruption, NodeError, StartRefused
 from protocol.files import sync_file
@@ -41,6 +42,7 @@ from storage.mvcc.store import MvccStore
 from storage.mvcc.values import with_value
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
+from storage.v2.nodes import expires
 from storage.wal.reader import WAL_DIR, Replay
 
 app = Command("unshared", __doc__)
@@ -102,7 +104,7 @@ def _export(
                 shared = _replay(store, log, after) if log is not None else 0
                 revision, rights = store.revision, _rights(store.auth)
                 changes = _changes(engine, shared) if after else _all_keys(engine)
-            counts = _write(work / "export", revision, changes)
+            counts = _write(work / "export", engine, revision, changes)
         (work / "export").rename(file)
     return *counts, rights
 
@@ -177,7 +179,7 @@ def _readable_keys(engine: Engine) -> Iterator[tuple[bytes, bytes | None]]:
                 yield records.record_key(row), with_value(engine, row)
 
 
-def _write(path: Path, revision: int, changes: Iterable[tuple[bytes, bytes | None]]) -> tuple[int, int]:
+def _write(path: Path, engine: Engine, revision: int, changes: Iterable[tuple[bytes, bytes | None]]) -> tuple[int, int]:
     """Write the format of `actdctl export`, and return the numbers of keys with and without a value."""
     count = deleted = 0
     path.touch(mode=0o600)
@@ -185,7 +187,7 @@ def _write(path: Path, revision: int, changes: Iterable[tuple[bytes, bytes | Non
         print(json.dumps({"actd_export": FORMAT, "prefix": "", "revision": revision}), file=file)
         for count, (key, record) in enumerate(changes, 1):
             deleted += record is None
-            fields = {"deleted": True} if record is None else _pair_fields(record)
+            fields = {"deleted": True} if record is None else _pair_fields(engine, record)
             print(json.dumps({**json_field("key", key), **fields}), file=file)
             show(count)
         print(json.dumps({"keys": count}), file=file)
@@ -193,8 +195,10 @@ def _write(path: Path, revision: int, changes: Iterable[tuple[bytes, bytes | Non
     return count - deleted, deleted
 
 
-def _pair_fields(record: bytes) -> dict[str, object]:
+def _pair_fields(engine: Engine, record: bytes) -> dict[str, object]:
     pair = KeyValue.FromString(records.key_value_bytes(record))
+    with suppress(Corruption), classifying(engine):  # damage costs only the keys in it
+        pair.lease = V2_LEASE if expires(engine, record) else pair.lease
     numbers = {"create_revision": pair.create_revision, "mod_revision": pair.mod_revision, "version": pair.version}
     return {**json_field("value", pair.value), **numbers, **({"lease": f"{pair.lease:x}"} if pair.lease else {})}
 

@@ -18,6 +18,7 @@ from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, HardState, LogMark, with_time
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
+from protocol.v2 import V2Action, V2Command, encode_v2_command
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, Unshared, move_aside
@@ -32,12 +33,17 @@ ALL = {"changed": "2", "cut": "0", "new": LARGE, "old": "1"}
 
 
 def entry(index: int, write: str, unix_ms: int) -> Entry:
-    """Return the entry for `key=value`, the deletion `key`, the compaction `@revision`, or the new `+role`."""
+    """Return the entry for `key=value`, the deletion `key`, the compaction `@revision`, or the new `+role`.
+
+    A `/key=value` is one of v2 with a time to live.
+    """
     key, _, value = write.encode().partition(b"=")
     if write.startswith("@"):
         command = [CommandKind.COMPACT, rpc.CompactionRequest(revision=int(write[1:])).SerializeToString()]
     elif write.startswith("+"):
         command = [CommandKind.ROLE_ADD, rpc.AuthRoleAddRequest(name=write[1:]).SerializeToString()]
+    elif write.startswith("/"):
+        command = [CommandKind.V2, encode_v2_command(V2Command(V2Action.SET, key, value, expires_ns=10**18))]
     elif value:
         command = [CommandKind.PUT, rpc.PutRequest(key=key, value=value).SerializeToString()]
     else:
@@ -102,6 +108,12 @@ def refusal(folder: Path, *flags: str) -> str:
 @pytest.mark.parametrize("applied", range(1, len(WRITES) + 1))
 def test_export_has_the_writes_after_the_index_however_far_the_store_is(tmp_path: Path, applied: int) -> None:
     assert exported(old_data(tmp_path, applied)) == UNSHARED
+
+
+def test_import_takes_a_time_to_live_of_v2_for_a_lease(tmp_path: Path) -> None:
+    command("export", old_data(tmp_path, 1, after=1, writes=("cut=0", "/lock=1", "plain=1")), tmp_path / "export")
+    with (tmp_path / "export").open("rb") as file:
+        assert [write.key for write in _read(file, None, False, _Plan())] == [b"plain"]
 
 
 @pytest.mark.parametrize(("after", "expected"), [(0, ALL), (len(WRITES), {})])
