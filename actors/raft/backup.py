@@ -167,6 +167,8 @@ class BackupFeed:
             return
         if term is None:
             point = self.points[-1]
+            if core.member not in core.configuration.members:
+                return  # it replays the log from before it has joined, which can be that of a fork's original
             if generation and (generation != self._checked or point[1] != self._checked_term or now >= self._check_at):
                 self._checked, self._checked_term = generation, point[1]
                 wanted = {"check": generation, "term": point[1], "revision": point[2]}

@@ -80,3 +80,13 @@ def test_token_of_cluster_version_0_3_does_not_leave_with_the_log() -> None:
     )
     entry = _without_tokens(Entry(Term(1), Index(1), EntryKind.COMMANDS, with_time(batch, 77)))
     assert (b"secret" in entry.data, b"kept" in entry.data, time_of(entry)) == (False, True, 77)
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_member_checks_no_backup_of_the_time_before_it_has_joined(*, has_joined: bool) -> None:
+    feed = BackupFeed(actor := Mock())
+    core = actor.core = Mock(leading=None, member=2, commit=1, log=log_of(CommandKind.PUT))
+    core.configuration = Mock(lineage=(), generation=7, members=[1, 2][: 1 + has_joined])
+    feed.points.append((1, 1, 1, 0, 0))
+    feed._end_turn(core, Millis(0))
+    assert actor.emit.called == has_joined
