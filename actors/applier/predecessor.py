@@ -75,7 +75,7 @@ KEY_BYTES_SHOWN: Final = 200
 
 
 class Predecessor:
-    """The store in the folder of the last repair or snapshot, until it is compared."""
+    """The stores in the folders of repairs and snapshots, until they are compared."""
 
     def __init__(
         self, disk: Disk, open_for_reading: Callable[[str], Engine], unix_ms: Callable[[], int], errors: InternalErrors
@@ -123,9 +123,10 @@ class Predecessor:
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
         self._is_only_witness = True
-        if (folder := self._folder()) and self._awaits(folder) and not self._has_no_other(folder):
-            with suppress(DiskFailed):
-                write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
+        for folder in uncompared_folders(self._disk):
+            if self._awaits(folder) and not self._has_no_other(folder):
+                with suppress(DiskFailed):
+                    write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
 
     def confirm(self, store: MvccStore, verify: Callable[[], list[Effect]]) -> list[Effect]:
         """Call `verify` unless an only witness is still being compared, or is marked for a contradiction.

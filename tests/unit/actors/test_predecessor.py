@@ -263,9 +263,12 @@ def test_store_is_kept_until_it_is_compared_also_if_its_copy_is_damaged_too(tmp_
     for value in ("100", "900"):
         store_with(tmp_path, "store", [put("last", value)]).engine.close()
         move_aside(PosixDisk(tmp_path), ("store",))
+    predecessor = Predecessor(PosixDisk(tmp_path), Mock(), lambda: 0, InternalErrors(ActorMetrics()))
+    predecessor.note_only_witness()
     copy = store_with(tmp_path, "store", [put("last", "900")])
     with closing(copy.engine):
         assert "another value" in compare(tmp_path, copy)
+        assert not predecessor.confirm(copy, lambda: [Mock()])
 
 
 def test_damaged_store_is_marked_if_a_difference_was_undecided(tmp_path: Path) -> None:
