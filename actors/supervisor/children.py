@@ -6,6 +6,7 @@ Invariant: an actor is gone before its next incarnation starts.
 import os
 import signal
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -95,6 +96,20 @@ class ActorProcesses:
         child = self.find(role)
         if child is not None:
             child.supervisor_link.send(message)
+
+    def receive(self, child: ActorProcess) -> list[Message]:
+        """Return an actor's messages, and keep what must outlive it. Raises as `SupervisorLink.receive`."""
+        messages = child.supervisor_link.receive()
+        for message in messages:
+            if isinstance(message, lifecycle.ActorHalted):
+                child.halted = message
+            elif isinstance(message, lifecycle.MembersChanged):
+                self._directory.remember_peers(message.peer_urls, message.voters)
+            elif isinstance(message, lifecycle.Remember):
+                self._directory.remember(message.memory)
+            elif isinstance(message, lifecycle.IncarnationRaised):
+                self._directory.remember_incarnation(message.incarnation)
+        return messages
 
     # --- start -------------------------------------------------------------------------------------
 
@@ -207,12 +222,8 @@ class ActorProcesses:
 
     def _read_last_messages(self, child: ActorProcess) -> None:
         """Read the remaining messages of a dead child and remove its socket."""
-        try:
-            for message in child.supervisor_link.receive():
-                if isinstance(message, lifecycle.ActorHalted):
-                    child.halted = message
-        except (SupervisorGone, PeerFault):
-            pass
+        with suppress(SupervisorGone, PeerFault):
+            self.receive(child)
         child.supervisor_link.close()
         self._directory.clear_socket(child.role, child.incarnation)
 

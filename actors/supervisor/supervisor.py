@@ -531,7 +531,7 @@ class Supervisor:
         if child.pid not in self._children.running:
             return  # killed while another actor's messages were read
         try:
-            messages = child.supervisor_link.receive()
+            messages = self._children.receive(child)
         except SupervisorGone:
             # Only the end of the process closes its socket; `waitpid` returns the reason.
             self._reap(child.pid, wait=True)
@@ -542,18 +542,10 @@ class Supervisor:
             self._on_actor_death(child, f"unintelligible: {error}")
             return
         for message in messages:
-            if isinstance(message, lifecycle.ActorHalted):
-                child.halted = message
-            elif isinstance(message, lifecycle.SpawnRequested) and message.helper in HELPERS:
+            if isinstance(message, lifecycle.SpawnRequested) and message.helper in HELPERS:
                 self._start_helper(message.helper, message.arguments)
             elif isinstance(message, gateway_raft.LeadershipChanged):
                 self._send_to_launcher(message)
-            elif isinstance(message, lifecycle.MembersChanged):
-                self._directory.remember_peers(message.peer_urls, message.voters)
-            elif isinstance(message, lifecycle.Remember):
-                self._directory.remember(message.memory)
-            elif isinstance(message, lifecycle.IncarnationRaised):
-                self._directory.remember_incarnation(message.incarnation)
             elif isinstance(message, peer.LogState | recovery.Circumstances):
                 self._control.send(message)
 

@@ -125,6 +125,21 @@ def test_actors_start_with_incarnations_siblings_and_titles(make_node: MakeNode)
     assert psutil.Process(node.supervisor.pid).cmdline()[0] == "actd: n1 supervisor"
 
 
+def test_what_raft_says_before_it_is_killed_with_its_group_is_remembered(make_node: MakeNode) -> None:
+    """The supervisor learns of the death of wal first, and kills raft with a message unread."""
+    node = make_node({"raft": "late"})
+    node.await_starts(wal=1, applier=1, gateway=1)
+    node.supervisor.send_signal(signal.SIGSTOP)
+    wal, release = psutil.Process(node.pid("wal")), node.path / "release"
+    wal.kill()
+    release.touch()
+    wait_until(lambda: not release.exists() and wal.status() == psutil.STATUS_ZOMBIE, 10, "raft has sent its message")
+    node.supervisor.send_signal(signal.SIGCONT)
+    node.await_starts(wal=2)
+    wait_until(lambda: any(line["incarnation"] > 1 for line in node.starts("raft")), 10, "raft starts again")
+    assert node.starts("raft")[-1]["memory"]["withdrawn_for"] == 7
+
+
 def test_open_files_limit_is_raised_to_the_hard_limit(make_node: MakeNode) -> None:
     """The default soft limit is often lower than the number of clients."""
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)

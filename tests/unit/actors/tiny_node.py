@@ -22,6 +22,8 @@ from actors.supervisor.supervisor import Supervisor
 from config.cluster import ClusterConfig
 from protocol.message import Message
 from protocol.messages import lifecycle, raft_wal
+from protocol.node import Memory
+from protocol.timeline import TimelineId
 from protocol.types import Millis
 
 SECRET = "correct horse battery staple"
@@ -67,7 +69,7 @@ class FakeActor:
 
     def start(self, now: Millis) -> list[Effect]:
         """Write which processes of earlier incarnations still run; then behave as the test says."""
-        self.note("started", running_earlier=self._running_earlier())
+        self.note("started", running_earlier=self._running_earlier(), memory=self._context.identity.memory._asdict())
         match self._behaviour:
             case "crash":
                 password = SECRET
@@ -131,6 +133,11 @@ def role(name: str, behaviour: str) -> Role:
     """Return an entry point that runs a `FakeActor`."""
 
     def run(context: ProcessContext) -> int:
+        if behaviour == "late" and context.identity.incarnation == 1:
+            while not RELEASE.exists():
+                time.sleep(0.01)
+            context.supervisor_link.send(lifecycle.Remember(memory=Memory(withdrawn_for=TimelineId(7))))
+            RELEASE.unlink()
         if behaviour == "broken":
             password = SECRET
             raise OSError(98, "Address already in use" if password else "", "127.0.0.1:1")
