@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
 
 from actd import protobuf
@@ -323,6 +324,16 @@ def _read_revision(body: bytes) -> int:
     if found.revision is None:
         raise DoubtfulTime(*found.between or (0, 0))
     return found.revision
+
+
+def expiring(revisions: Iterable[int]) -> Call[history.Revisions]:
+    """Return those of up to 1,000 revisions that have written a key which v2 lets expire.
+
+    Raises:
+        Unsupported: the server has release 0.3, or is etcd, whose v2 has other keys.
+    """
+    request = history.Revisions(revisions=tuple(revisions))
+    return Call(history.EXPIRING.number, encode(request), partial(decode, history.Revisions), True)
 
 
 def _at(time: datetime, make: Callable[[int], Call[R]]) -> Call[R]:

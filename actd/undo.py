@@ -13,20 +13,18 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import partial
 from typing import Final, Literal, NamedTuple, Self
 
 import msgpack
 
 from actd.aio import AsyncClient
-from actd.calls import Call, Key, prefix_range
+from actd.calls import Key, expiring, prefix_range
 from actd.clocks import check_clocks
 from actd.errors import Compacted, LeaseNotFound, TooLarge, Unsupported
 from actd.moments import Moment
 from actd.results import KeyValue
 from actd.txn import Delete, Put, mod_revision
-from protocol.documents.history import EXPIRING, V2_LEASE, Revisions
-from protocol.documents.rpc import decode, encode
+from protocol.documents.history import V2_LEASE
 
 BATCH_KEYS: Final = 128
 BATCH_BYTES: Final = 1024 * 1024
@@ -253,16 +251,14 @@ class Undo:
 
     async def _with_v2_leases(self, batch: list[_Versions]) -> list[_Versions]:
         """Return the versions with `V2_LEASE` in those that expire. The cluster is not asked about a backup's."""
-        asks_old, expiring = not self._has_read_backup, set[int]()
+        asks_old, found = not self._has_read_backup, set[int]()
         asked = {pair.mod_revision for _, old, now in batch for pair in (now, old if asks_old else None) if pair}
         if asked:
-            request = encode(Revisions(revisions=tuple(asked)))
-            with contextlib.suppress(Unsupported):  # the v2 of etcd has other keys
-                answer = await self.client.submit(Call(EXPIRING.number, request, partial(decode, Revisions), True))
-                expiring = set(answer.revisions)
+            with contextlib.suppress(Unsupported):
+                found = set((await self.client.submit(expiring(asked))).revisions)
 
         def marked(pair: KeyValue | None) -> KeyValue | None:
-            return pair.model_copy(update={"lease": V2_LEASE}) if pair and pair.mod_revision in expiring else pair
+            return pair.model_copy(update={"lease": V2_LEASE}) if pair and pair.mod_revision in found else pair
 
         return [(key, marked(old) if asks_old else old, marked(now)) for key, old, now in batch]
 

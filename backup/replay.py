@@ -419,8 +419,8 @@ class _Stop:
         if not is_sure:
             doubt = last_doubt(store.engine) if store.doubts % 2 else None
             first = self._sure_revision if doubt is None else min(self._sure_revision, doubt.first - 1)
-            between = f"from {first} to {store.revision}"
-            raise ArchiveError(f"the cluster's time was doubtful then; give one of the revisions {between}")
+            between = f"By its clock it is one from {first} to {store.revision}"
+            raise ArchiveError(f"the cluster's time was doubtful then; give a revision. {between}")
         return True
 
 

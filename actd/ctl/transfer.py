@@ -6,6 +6,7 @@ The first line names the prefix and the revision. A line for each pair follows i
 """
 
 import base64
+import contextlib
 import json
 import os
 import sys
@@ -13,16 +14,18 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import IO, Annotated, Any, Final, NamedTuple
+from typing import IO, Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgpack
 import typer
 
-from actd import ActdError, Client, Get, Put, RangeResult, mod_revision
+from actd import ActdError, Client, Get, KeyValue, Put, RangeResult, Unsupported, mod_revision
+from actd.calls import expiring
 from actd.ctl.connection import Connection, with_connection
 from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.keys import PLAN_KEYS, At, counted, pair_json
 from actd.ctl.output import Json, Yes, confirm, escaped, json_field, note, print_json, print_line, progress
+from protocol.documents.history import V2_LEASE
 
 FORMAT: Final = 1
 BATCH_KEYS: Final = 100
@@ -35,6 +38,9 @@ class _Write(NamedTuple):
     value: bytes
     replaces: int = 0
     """The revision of the value that the plan has seen; 0: the key did not exist."""
+
+
+_Pair = TypeVar("_Pair", _Write, KeyValue)
 
 
 @dataclass
@@ -62,10 +68,20 @@ def export(connection: Connection, prefix: Annotated[str, typer.Argument(help='"
             client.range_stream(wanted, revision=revision) as pairs,
             progress("keys", counting.count, is_wanted=not sys.stdout.isatty()) as show,
         ):
-            for count, pair in enumerate(pairs, 1):
+            for count, pair in enumerate(_with_v2_leases(client, pairs), 1):
                 print_json(pair_json(pair))
                 show(count)
     print_json({"keys": count})
+
+
+def _with_v2_leases(client: Client, pairs: Iterable[KeyValue]) -> Iterator[KeyValue]:
+    """Give `V2_LEASE` to the pairs that v2 lets expire, so that an import does not make them last."""
+    for batch in _batches(pairs):
+        found: tuple[int, ...] = ()
+        with contextlib.suppress(Unsupported):
+            found = client.submit(expiring({pair.mod_revision for pair in batch})).result().revisions
+        for pair in batch:
+            yield pair.model_copy(update={"lease": V2_LEASE}) if pair.mod_revision in found else pair
 
 
 @with_connection
@@ -133,8 +149,8 @@ def _read(file: IO[bytes], to: bytes | None, leased: bool, plan: _Plan) -> Itera
     raise Failure("the export does not end with the number of its keys; nothing is changed", Exit.USAGE)
 
 
-def _batches(writes: Iterable[_Write]) -> Iterator[list[_Write]]:
-    batch: list[_Write] = []
+def _batches(writes: Iterable[_Pair]) -> Iterator[list[_Pair]]:
+    batch: list[_Pair] = []
     size = 0
     for write in writes:
         more = 2 * len(write.key) + len(write.value)  # a key is in the condition too

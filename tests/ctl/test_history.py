@@ -7,7 +7,6 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock
 from zoneinfo import ZoneInfo
@@ -18,14 +17,14 @@ from clusters import Cluster, running, wait_until
 from command_line import ctl
 
 from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, Unavailable, clocks, undo
-from actd.calls import Call
+from actd.calls import Call, expiring
 from actd.ctl import history
 from actd.ctl.failure import Exit
 from actd.moments import parse_moment
 from actd.results import Member
 from actd.watch import AsyncWatch
-from protocol.documents.history import CHANGES, EXPIRING, Revisions
-from protocol.documents.rpc import decode, encode, wrap
+from protocol.documents.history import CHANGES
+from protocol.documents.rpc import wrap
 from protocol.documents.status import Link, MemberStatus
 
 sys.path.append(str(Path(__file__).parents[1] / "interop"))
@@ -386,7 +385,7 @@ def test_undo_reads_the_backup_if_the_history_is_compacted(
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_undo_takes_a_time_to_live_of_v2_for_a_lease(
+def test_undo_and_export_take_a_time_to_live_of_v2_for_a_lease(
     make_cluster: Callable[..., Cluster], tmp_path_factory: pytest.TempPathFactory, *, is_compacted: bool
 ) -> None:
     cluster = make_cluster(1, backup={"url": tmp_path_factory.mktemp("bucket").as_uri()})
@@ -409,6 +408,8 @@ def test_undo_takes_a_time_to_live_of_v2_for_a_lease(
         if is_compacted:
             client.compact(last)
             await_backup(client, last)
+        pairs = ctl("--endpoints", cluster.client_address("n1"), "export", "/p/").json[1:-1]
+        assert [each["key"] for each in pairs if "lease" in each] == ["/p/alive/a", "/p/held", "/p/refreshed"]
         command = ("--endpoints", cluster.client_address("n1"), "undo", "/p/", "--yes")
         assert b"/p/" not in ctl(*command, "--revision", last, "--overwrite", "--leased").out, "it has changed none"
         plan = dict(reversed(line.split("\t")) for line in ctl(*command, "--to", then).lines if "\t" in line)
@@ -442,13 +443,13 @@ def test_user_sees_and_undoes_only_keys_of_own_roles(client: Client, node: Clust
         auth.user_grant_role(name, name)
     url = f"http://{node.client_address('n1')}/v2/keys/lock?ttl=900"
     urllib.request.urlopen(urllib.request.Request(url, method="PUT")).close()
-    expiring = Revisions(revisions=(client.status().revision,))
+    revisions = (client.status().revision,)
     auth.enable()
     with Client(node.zmq("n1"), user="root", password="secret") as root:
         try:
-            call = Call(EXPIRING.number, encode(expiring), partial(decode, Revisions), True)
             with Client(node.zmq("n1"), user="ann", password="secret") as limited:
-                assert [each.submit(call).result().revisions for each in (root, limited)] == [expiring.revisions, ()]
+                answers = [each.submit(expiring(revisions)).result() for each in (root, limited)]
+            assert [each.revisions for each in answers] == [revisions, ()]
             ann = ("--user", "ann:secret")
             ctl(*ann, "put", "ann/a", "1")
             root.put("hidden", "1")
