@@ -66,6 +66,7 @@ from storage.mvcc.store import MvccStore, terms_of
 from storage.mvcc.values import with_value
 from storage.mvcc.write_batch import UnwrittenChanges
 from storage.snapshot_dirs import STORE_DIR
+from storage.v2.records import event_key, parse_event_key
 from storage.volumes import margin_bytes
 
 ONLY_WITNESS_FILE: Final = "ONLY_WITNESS"
@@ -343,7 +344,7 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         else:
             if (missing := (yield from _first_missing(old, copy, revision, shared))) or not shared:
                 return missing
-            return (yield from _first_changed(old, copy, shared)) or (yield from _first_lease(old, copy))
+            return (yield from _first_changed(old, copy, shared)) or (yield from _first_ttl(old, copy, shared))
         yield []
 
 
@@ -365,8 +366,8 @@ def _has_other_rights(old: Engine, copy: Engine, *, is_applied: bool) -> bool:
     return is_applied and (has_other_password or changes > now.revision - before.revision)
 
 
-def _first_lease(old: Engine, copy: Engine) -> Generator[list[Effect], None, str]:
-    """Return in words a lease to which one entry has given two times to live."""
+def _first_ttl(old: Engine, copy: Engine, shared: int) -> Generator[list[Effect], None, str]:
+    """Return in words a lease or a node of v2 to which one entry has given two times to live."""
     budget = SliceBudget(copy.timings)
     with _past_wrong_checksums(old):
         for key, row in old.scan(LEASE, LEASE_END):
@@ -374,6 +375,12 @@ def _first_lease(old: Engine, copy: Engine) -> Generator[list[Effect], None, str
             if own.granted == copied.granted and own.ttl_s != copied.ttl_s:
                 return f"another time to live for the lease {parse_lease_key(key):x}"
             if budget.is_spent_by(row, lookups=1):
+                yield []
+        for key, row in old.scan(event_key(1), event_key(shared + 1)):
+            revision, event = parse_event_key(key), copy.get(key)
+            if event != row and (event or revision >= unpack_state(copy.get(STATE_KEY)).compacted):
+                return f"another time to live or change of v2 at revision {revision}"
+            if budget.is_spent_by(row, lookups=2):
                 yield []
     return ""
 

@@ -21,6 +21,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.timeline import EMPTY_LINEAGE, Times, branched
 from protocol.timeline import Origin as TimelineOrigin
 from protocol.types import NO_MEMBER, ClusterId, Index, Term
+from protocol.v2 import V2Action, V2Command, encode_v2_command
 from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
@@ -64,6 +65,10 @@ def drop(role: str) -> list[int | bytes]:
 
 def lease(ttl_s: int) -> list[int | bytes]:
     return [CommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=ttl_s).SerializeToString()]
+
+
+def v2(expires_ns: int) -> list[int | bytes]:
+    return [CommandKind.V2, encode_v2_command(V2Command(V2Action.SET, b"/lock", expires_ns=expires_ns))]
 
 
 def store_with(root: Path, path: str, commands: list[list[int | bytes]], last_ms: int = 0) -> MvccStore:
@@ -120,13 +125,16 @@ TEAM = [role("team"), *(each for name in "abc" for each in (user(name, "AAAA"), 
         ([user("app", "AAAA")], [user("app", "AAAB"), role("later")], "other users or roles"),
         (TEAM, [*TEAM, drop("team")], ""),
         ([lease(600)], [lease(20)], "time to live for the lease 7"),
+        ([v2(10**18)], [v2(10**18 + 1), put("a", ""), compact(303)], "change of v2 at revision 302"),
+        ([v2(10**18)], [v2(0)], "change of v2 at revision 302"),
+        ([v2(10**18)], [v2(10**18), v2(0), compact(303)], ""),
     ],
     ids=[
         *("later writes", "value", "large value", "overwritten value", "key", "the copy is behind", "rights"),
         *("skipped change of rights", "the copy is behind with rights"),
         *("deleted too much", "and compacted", "later deletion", "compacted later deletion", "skipped write"),
         *("key before a common compaction", "deleted too little", "rights and a later user", "password"),
-        *("later deletion of a role", "lease"),
+        *("later deletion of a role", "lease", "time to live of v2", "no time to live", "later time to live"),
     ],
 )
 def test_only_the_same_version_with_other_contents_is_a_contradiction(
