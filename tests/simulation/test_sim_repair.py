@@ -15,7 +15,8 @@ from protocol.damage import Damage, Damaged
 from protocol.node import InitialCluster
 from protocol.peer_header import ANONYMOUS_HEADER
 from protocol.types import StoreId
-from storage.kept_data import move_aside
+from storage.engine.disk import write_file
+from storage.kept_data import COMPARED_FILE, move_aside
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.repairing_node import SelfRepair
@@ -186,6 +187,8 @@ def test_older_copy_is_deleted_only_for_a_newer_one_with_all_its_parts() -> None
     for names, left in ((("wal", "store"), [1]), (("store",), [1, 2]), ((), [1, 2]), (("wal", "store"), [3])):
         for name in names:
             disk.make_dir(name)
+        if "store" in names:
+            write_file(disk, COMPARED_FILE, b"")
         move_aside(disk, ("wal", "store"))
         assert disk.list("") == [f"damaged.{number}" for number in left]
 
