@@ -10,7 +10,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast, get_args, overload
+from typing import Any, Concatenate, Final, Protocol, Self, cast, get_args, overload
 from weakref import WeakKeyDictionary
 
 from actd import calls
@@ -35,14 +35,6 @@ from actd.watch import AsyncWatch, Filter, Watch, WatchQueue
 from protocol.certificate import File
 from protocol.documents.status import MemberStatus
 
-P = ParamSpec("P")
-R = TypeVar("R")
-AnyLease = TypeVar("AnyLease", bound=Lease | AsyncLease)
-AnyWatch = TypeVar("AnyWatch", bound=Watch | AsyncWatch)
-AnyCache = TypeVar("AnyCache", bound=Cache | AsyncCache)
-AnyRangeStream = TypeVar("AnyRangeStream", bound=RangeStream | AsyncRangeStream)
-AnyTxnResult = TypeVar("AnyTxnResult")
-AnyClient = TypeVar("AnyClient")
 DEFAULT_TIMEOUT_S: Final = 10.0
 IDENTIFY_TIMEOUT_S: Final = 2.0
 """How long `by_member` waits for a ZeroMQ endpoint to say which member it is."""
@@ -52,7 +44,7 @@ default_endpoints: WeakKeyDictionary[Driver, tuple[str, ...]] = WeakKeyDictionar
 """Of each client that was given none. The fixtures cannot point it to their servers afterwards."""
 
 
-class CallMethod(Protocol[P, R]):
+class CallMethod[**P, R](Protocol):
     """What type checkers see of a method that sends one request."""
 
     @overload
@@ -63,7 +55,7 @@ class CallMethod(Protocol[P, R]):
     def __get__(self, instance: None, owner: type, /) -> Callable[Concatenate[Any, P], Any]: ...
 
 
-def call_method(make: Callable[P, Call[R]]) -> CallMethod[P, R]:
+def call_method[**P, R](make: Callable[P, Call[R]]) -> CallMethod[P, R]:
     """Return the method that sends the call of `make`, with its arguments and its docstring.
 
     It is no coroutine, because the asyncio client starts a call at once, also if nobody awaits it.
@@ -80,7 +72,14 @@ def call_method(make: Callable[P, Call[R]]) -> CallMethod[P, R]:
     return cast("CallMethod[P, R]", method)
 
 
-class BaseClient(Resource, Generic[AnyLease, AnyWatch, AnyCache, AnyRangeStream, AnyTxnResult, AnyClient]):
+class BaseClient[
+    AnyLease: Lease | AsyncLease,
+    AnyWatch: Watch | AsyncWatch,
+    AnyCache: Cache | AsyncCache,
+    AnyRangeStream: RangeStream | AsyncRangeStream,
+    AnyTxnResult,
+    AnyClient,
+](Resource):
     """A client of either kind. The type arguments are what its methods return."""
 
     _driver: Driver

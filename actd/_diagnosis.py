@@ -72,7 +72,7 @@ def _answer(tls: TlsFiles, url: str, request: bytes, bytes_max: int) -> bytes:
         return tls.exchange(url, request, PROBE_TIMEOUT_S, bytes_max)
     except ssl.SSLCertVerificationError:
         raise
-    except (ConnectionResetError, BrokenPipeError, ssl.SSLError):
+    except ConnectionResetError, BrokenPipeError, ssl.SSLError:
         return b""
 
 

@@ -12,15 +12,11 @@ import inspect
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Protocol, Self, cast, overload
 
 from actd._session import Session
 from actd.calls import Call
 from actd.errors import CallTimedOut, ClientClosed
-
-P = ParamSpec("P")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
 
 class Monitor(Protocol):
@@ -57,10 +53,10 @@ class Driver(Protocol):
     def run_soon(self, task: Callable[[Session], None]) -> None:
         """Call `task`, which must not block, on the thread that owns the session. Do nothing after `close`."""
 
-    async def call(self, call: Call[R]) -> R:
+    async def call[R](self, call: Call[R]) -> R:
         """Send a call and return its result."""
 
-    async def run_blocking(self, function: Callable[[], R]) -> R:
+    async def run_blocking[R](self, function: Callable[[], R]) -> R:
         """Call a function that waits for the disk or the network."""
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], Awaitable[None]]:
@@ -82,7 +78,7 @@ def check_process(owner: int) -> None:
         raise ClientClosed("caches, watches and settings get no updates after a fork; open them in each process")
 
 
-def run(coroutine: Coroutine[Any, Any, R]) -> R:
+def run[R](coroutine: Coroutine[Any, Any, R]) -> R:
     """Return the result of a coroutine that waits only through the driver of a blocking client."""
     try:
         coroutine.send(None)
@@ -105,7 +101,7 @@ class Blocking:
                 setattr(cls, name, _blocking(method))
 
 
-def _blocking(method: Callable[..., Coroutine[Any, Any, R]]) -> Callable[..., R]:
+def _blocking[R](method: Callable[..., Coroutine[Any, Any, R]]) -> Callable[..., R]:
     def blocking(*arguments: Any, **options: Any) -> R:
         return run(method(*arguments, **options))
 
@@ -115,18 +111,18 @@ def _blocking(method: Callable[..., Coroutine[Any, Any, R]]) -> Callable[..., R]
     return blocking
 
 
-class SharedMethod(Protocol[P, R_co]):
+class SharedMethod[**P, R](Protocol):
     """What type checkers see of a `shared` method."""
 
     @overload
-    def __get__(self, instance: Blocking, owner: type, /) -> Callable[P, R_co]: ...
+    def __get__(self, instance: Blocking, owner: type, /) -> Callable[P, R]: ...
     @overload
-    def __get__(self, instance: Asyncio, owner: type, /) -> Callable[P, Coroutine[Any, Any, R_co]]: ...
+    def __get__(self, instance: Asyncio, owner: type, /) -> Callable[P, Coroutine[Any, Any, R]]: ...
     @overload
     def __get__(self, instance: None, owner: type, /) -> Callable[Concatenate[Any, P], Any]: ...
 
 
-def shared(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> SharedMethod[P, R]:
+def shared[**P, R](method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> SharedMethod[P, R]:
     """Mark a public coroutine method of a base class. Other methods of that class call it through `outcome`."""
     return cast("SharedMethod[P, R]", method)
 

@@ -128,7 +128,7 @@ class _Stream:
 class _Connection:
     """One channel, with its calls and streams."""
 
-    def __init__(self, channel: Any, post: Callable[["_Connection", Event], None]) -> None:
+    def __init__(self, channel: Any, post: Callable[[_Connection, Event], None]) -> None:
         self.channel = channel
         self._post = partial(post, self)
         self._token = ""

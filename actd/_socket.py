@@ -53,7 +53,7 @@ class DealerSocket:
             socket.connect(endpoint)
 
     @property
-    def socket(self) -> "zmq.Socket[bytes]":
+    def socket(self) -> zmq.Socket[bytes]:
         """The socket in use."""
         assert self._socket is not None, "connected first"
         return self._socket

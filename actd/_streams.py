@@ -8,7 +8,7 @@ import os
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import ClassVar, Generic, Self, TypeVar
+from typing import ClassVar, Self
 
 from actd import protobuf
 from actd._driver import AsyncResource, BlockingResource, Driver, Monitor, Resource, check_process, run, timed_out
@@ -16,10 +16,8 @@ from actd._session import Session
 from actd.errors import ActdError, error_of
 from protocol.errors import ErrorCode
 
-T = TypeVar("T")
 
-
-class ReceiveQueue(ABC, Generic[T]):
+class ReceiveQueue[T](ABC):
     """Received items of one stream. A subclass for each RPC decodes the messages."""
 
     method: int
@@ -95,7 +93,7 @@ class ReceiveQueue(ABC, Generic[T]):
             self.empty_bytes += size
 
 
-class Reader(Resource, Generic[T]):
+class Reader[T](Resource):
     """Opens a stream and is its `StreamHandler`. Only one thread may read; any thread may close it."""
 
     def __init__(
@@ -182,7 +180,7 @@ class Reader(Resource, Generic[T]):
         self._driver.run_soon(lambda session: session.streams.remove(self))
 
 
-class BlockingReader(Reader[T], BlockingResource):
+class BlockingReader[T](Reader[T], BlockingResource):
     """A stream as an iterator."""
 
     def __iter__(self) -> Self:
@@ -199,7 +197,7 @@ class BlockingReader(Reader[T], BlockingResource):
         run(self._exit())
 
 
-class AsyncReader(Reader[T], AsyncResource):
+class AsyncReader[T](Reader[T], AsyncResource):
     """A stream as an asynchronous iterator."""
 
     def __aiter__(self) -> Self:

@@ -10,7 +10,7 @@ import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from actd._base_client import BaseClient
 from actd._driver import AsyncResource, Monitor
@@ -25,9 +25,7 @@ from actd.leases import AsyncLease
 from actd.range_stream import AsyncRangeStream
 from actd.results import TxnResult
 from actd.watch import AsyncWatch
-from protocol.documents.rpc import D, Document, Rpc
-
-R = TypeVar("R")
+from protocol.documents.rpc import Document, Rpc
 
 
 class _LoopMonitor(contextlib.nullcontext[None]):
@@ -94,16 +92,16 @@ class _LoopDriver:
             self._tasks.append(task)
             self._schedule_run()
 
-    def submit(self, call: Call[R]) -> asyncio.Future[R]:
+    def submit[R](self, call: Call[R]) -> asyncio.Future[R]:
         future: asyncio.Future[R] = self._own_loop().create_future()
         self.session.add(call, call.deadline(time.monotonic(), self.timeout_s), _future_callback(future))
         self._schedule_run()
         return future
 
-    async def call(self, call: Call[R]) -> R:
+    async def call[R](self, call: Call[R]) -> R:
         return await self.submit(call)
 
-    async def run_blocking(self, function: Callable[[], R]) -> R:
+    async def run_blocking[R](self, function: Callable[[], R]) -> R:
         return await asyncio.to_thread(function)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], Awaitable[None]]:
@@ -171,7 +169,7 @@ class _LoopDriver:
         self._schedule_run()
 
 
-def _future_callback(future: "asyncio.Future[Any]") -> DoneCallback:
+def _future_callback(future: asyncio.Future[Any]) -> DoneCallback:
     def done(result: Any, error: ActdError | None) -> None:
         if future.done():
             return
@@ -196,14 +194,14 @@ class AsyncClient(
         self.auth = AsyncAuth(self._driver)
         """Users, roles, permissions."""
 
-    def _send(self, call: Call[R]) -> asyncio.Future[R]:
+    def _send[R](self, call: Call[R]) -> asyncio.Future[R]:
         return self._driver.submit(call)
 
-    def submit(self, call: Call[R], timeout_s: float | None = None) -> asyncio.Future[R]:
+    def submit[R](self, call: Call[R], timeout_s: float | None = None) -> asyncio.Future[R]:
         """Start a call of `actd.calls` and return its future."""
         return self._send(call if timeout_s is None else call._replace(timeout_s=timeout_s))
 
-    def documents(
+    def documents[D: Document](
         self, rpc: Rpc[D], request: Document | None = None, *, timeout_s: float | None = None
     ) -> AsyncDocuments[D]:
         """As `Client.documents`, for `async with` and `async for`."""

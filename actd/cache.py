@@ -8,7 +8,7 @@ Invariants: `pairs` is the state of the prefix at `revision`. `revision` never d
 import os
 import time
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
-from typing import Final, TypeVar, overload
+from typing import Final, overload
 
 from actd import calls
 from actd._driver import (
@@ -30,7 +30,6 @@ from actd.watch import WatchQueue
 from protocol import rpcs
 from protocol.errors import ErrorCode
 
-T = TypeVar("T")
 PAGE_KEYS: Final = 1000
 PAGE_TIMEOUT_S: Final = 30.0
 
@@ -216,7 +215,7 @@ class _Cache(Resource, Mapping[bytes, KeyValue]):
     @overload
     def get(self, key: Key, /) -> KeyValue | None: ...
     @overload
-    def get(self, key: Key, /, default: KeyValue | T) -> KeyValue | T: ...
+    def get[T](self, key: Key, /, default: KeyValue | T) -> KeyValue | T: ...
     def get(self, key: Key, /, default: object = None) -> object:
         """Return the pair of `key`, or `default`."""
         with self._changed:

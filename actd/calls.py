@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
 
 from actd import protobuf
 from actd.errors import DoubtfulTime
@@ -30,7 +30,6 @@ from protocol.documents import history
 from protocol.documents.rpc import decode, encode
 
 Key = str | bytes
-R = TypeVar("R")
 FROM_KEY: Final = b"\0"
 """As `range_end`: all keys from `key` on."""
 
@@ -44,7 +43,7 @@ DOWNGRADE_ACTIONS: Final = {"validate": 0, "enable": 1, "cancel": 2}
 DowngradeAction = Literal["validate", "enable", "cancel"]
 
 
-class Call(NamedTuple, Generic[R]):
+class Call[R](NamedTuple):
     """A request and the function that decodes its response."""
 
     method: int
@@ -54,7 +53,7 @@ class Call(NamedTuple, Generic[R]):
     """Whether sending it twice does no harm."""
     timeout_s: float | None = None
     """Its time limit; None is that of the client."""
-    then: "Callable[[bytes], Call[Any]] | None" = None
+    then: Callable[[bytes], Call[Any]] | None = None
     """Makes a second call from the response. The result is then that of the second call, within the same time limit."""
     is_ordered: bool = False
     """It is a write of a pipeline, which over ZeroMQ must not take effect after a later one."""
@@ -336,7 +335,7 @@ def expiring(revisions: Iterable[int]) -> Call[history.Revisions]:
     return Call(history.EXPIRING.number, encode(request), partial(decode, history.Revisions), True)
 
 
-def _at(time: datetime, make: Callable[[int], Call[R]]) -> Call[R]:
+def _at[R](time: datetime, make: Callable[[int], Call[R]]) -> Call[R]:
     """Return the call that `make` gives for the revision of a time."""
     second = make(1)  # refuses invalid arguments now
     first = revision_at(time)

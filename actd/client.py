@@ -4,7 +4,7 @@
 
 With ZeroMQ, calls that several threads start at the same time are sent in one batch.
 
-After its first call a client has a thread, so since Python 3.12 `os.fork` gives a `DeprecationWarning`. The child makes
+After its first call a client has a thread, so `os.fork` gives a `DeprecationWarning`. The child makes
 a thread, a socket and locks of its own, and uses none of the parent's. grpcio can abort a child if the parent had a
 call, a cache or a watch open.
 """
@@ -18,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Final, cast
 
 from actd import calls
 from actd._base_client import BaseClient, call_method
@@ -34,10 +34,8 @@ from actd.leases import Lease
 from actd.range_stream import RangeStream
 from actd.results import TxnResult
 from actd.watch import Watch
-from protocol.documents.rpc import D, Document, Rpc
+from protocol.documents.rpc import Document, Rpc
 
-P = ParamSpec("P")
-R = TypeVar("R")
 PIPELINE_CALLS_MAX: Final = 10_000
 
 
@@ -57,7 +55,7 @@ class _Worker:
         self._thread = threading.Thread(target=self._run, name="actd client", daemon=True)
         self._thread.start()
 
-    def submit(self, call: Call[R], until: float) -> "Future[R]":
+    def submit[R](self, call: Call[R], until: float) -> Future[R]:
         """Queue a call and return its future."""
         future: Future[R] = Future()
         with self._lock:
@@ -119,7 +117,7 @@ class _Worker:
                 poller.poll(max(0, math.ceil((session.deadline(now) - time.monotonic()) * 1000)))
             transport.deliver(session, time.monotonic())
 
-    def _poller(self, *descriptors: int) -> "select.poll":
+    def _poller(self, *descriptors: int) -> select.poll:
         poller = select.poll()
         for descriptor in (self._wake_read_fd, *descriptors):
             poller.register(descriptor, select.POLLIN)
@@ -142,7 +140,7 @@ class _Worker:
         return not closing
 
 
-def _future_callback(future: "Future[Any]") -> DoneCallback:
+def _future_callback(future: Future[Any]) -> DoneCallback:
     def done(result: Any, error: ActdError | None) -> None:
         if not future.set_running_or_notify_cancel():
             return
@@ -210,13 +208,13 @@ class _ThreadDriver:
         if worker is not None and worker.pid == os.getpid():
             worker.run_soon(task)
 
-    def submit(self, call: Call[R]) -> Future[R]:
+    def submit[R](self, call: Call[R]) -> Future[R]:
         return self._current_worker().submit(call, call.deadline(time.monotonic(), self.timeout_s))
 
-    async def call(self, call: Call[R]) -> R:
+    async def call[R](self, call: Call[R]) -> R:
         return self.submit(call).result()
 
-    async def run_blocking(self, function: Callable[[], R]) -> R:
+    async def run_blocking[R](self, function: Callable[[], R]) -> R:
         return function()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], Awaitable[None]]:
@@ -239,10 +237,10 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult, "Client"], 
         self.auth = Auth(self._driver)
         """Users, roles, permissions."""
 
-    def _send(self, call: Call[R]) -> R:
+    def _send[R](self, call: Call[R]) -> R:
         return self._driver.submit(call).result()
 
-    def submit(self, call: Call[R], timeout_s: float | None = None) -> Future[R]:
+    def submit[R](self, call: Call[R], timeout_s: float | None = None) -> Future[R]:
         """Start a call of `actd.calls` and return its future. Calls started together are sent in one batch.
 
         A cancelled call can still take effect.
@@ -250,7 +248,7 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult, "Client"], 
         return self._driver.submit(call if timeout_s is None else call._replace(timeout_s=timeout_s))
 
     @contextlib.contextmanager
-    def pipeline(self, *, max_open_calls: int = PIPELINE_CALLS_MAX) -> Iterator["Pipeline"]:
+    def pipeline(self, *, max_open_calls: int = PIPELINE_CALLS_MAX) -> Iterator[Pipeline]:
         """Start many calls without waiting. At the end of the block, wait for all and raise the first error.
 
         Args:
@@ -260,7 +258,7 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult, "Client"], 
         yield pipeline
         pipeline.wait()
 
-    def documents(
+    def documents[D: Document](
         self, rpc: Rpc[D], request: Document | None = None, *, timeout_s: float | None = None
     ) -> Documents[D]:
         """Call an RPC that only actd has, at the member that this client uses, and return its responses.
@@ -271,7 +269,7 @@ class Client(BaseClient[Lease, Watch, Cache, RangeStream, TxnResult, "Client"], 
         return Documents(self._driver, rpc, request, timeout_s)
 
 
-def _started(make: Callable[P, Call[R]]) -> Callable[Concatenate["Pipeline", P], Future[R]]:
+def _started[**P, R](make: Callable[P, Call[R]]) -> Callable[Concatenate[Pipeline, P], Future[R]]:
     """Return the method that starts the call of `make`."""
     return cast("Callable[Concatenate[Pipeline, P], Future[R]]", call_method(make))
 
@@ -285,7 +283,7 @@ class Pipeline:
         self._futures: deque[Future[Any]] = deque()
         self._failed: BaseException | None = None
 
-    def _send(self, call: Call[R]) -> "Future[R]":
+    def _send[R](self, call: Call[R]) -> Future[R]:
         while len(self._futures) >= self._max_open_calls:
             self._wait_for_oldest()
         if call.then is not None:  # or later writes would pass its second step

@@ -40,7 +40,7 @@ class CurveKeys:
     @classmethod
     def load(
         cls, own: str | PathLike[str], servers: str | PathLike[str] | Mapping[str, str | PathLike[str]]
-    ) -> "CurveKeys":
+    ) -> CurveKeys:
         """Return the keys in files written by `actd keygen curve` or `zmq.auth`.
 
         Args:

@@ -4,10 +4,10 @@ from actd._driver import Driver
 from actd._methods import GRPC_PATHS
 from actd._streams import AsyncReader, BlockingReader, Reader, ReceiveQueue
 from actd.errors import ActdError
-from protocol.documents.rpc import D, Document, Rpc, decode, encode
+from protocol.documents.rpc import Document, Rpc, decode, encode
 
 
-class _Queue(ReceiveQueue[D]):
+class _Queue[D: Document](ReceiveQueue[D]):
     """The responses to one request."""
 
     requires_leader = False
@@ -36,7 +36,7 @@ class _Queue(ReceiveQueue[D]):
         return super().on_end(error)
 
 
-class _Documents(Reader[D]):
+class _Documents[D: Document](Reader[D]):
     """The responses for either kind of client."""
 
     def __init__(self, driver: Driver, rpc: Rpc[D], request: Document | None, timeout_s: float | None) -> None:
@@ -45,9 +45,9 @@ class _Documents(Reader[D]):
         super().__init__(driver, _Queue(rpc, request or Document()), timeout_s)
 
 
-class Documents(_Documents[D], BlockingReader[D]):
+class Documents[D: Document](_Documents[D], BlockingReader[D]):
     """An iterator over the responses of an RPC, and a context manager that ends it."""
 
 
-class AsyncDocuments(_Documents[D], AsyncReader[D]):
+class AsyncDocuments[D: Document](_Documents[D], AsyncReader[D]):
     """`Documents` for `async for`."""

@@ -41,7 +41,7 @@ class Metrics(Mapping[str, tuple[Sample, ...]]):
         self._samples = samples
 
     @classmethod
-    def parse(cls, text: str) -> "Metrics":
+    def parse(cls, text: str) -> Metrics:
         """Return the metrics of a page. Lines that are not samples are skipped."""
         samples = defaultdict(list)
         for name, labels, value in _SAMPLE.findall(text):
@@ -121,5 +121,5 @@ def fetch_status(url: str, tls: TlsFiles, timeout_s: float) -> MemberStatus:
             if response := call_once(url, tls, f"/{SERVICE}/{METHOD}", timeout_s):
                 return decode(MemberStatus, response)
         return status_in(fetch_metrics(url, tls, max(0.001, until - time.monotonic())))
-    except (MalformedMessage, ValidationError):
+    except MalformedMessage, ValidationError:
         raise Unsupported(f"{url}: its status is not understood; use the client of its release") from None

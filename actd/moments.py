@@ -48,7 +48,7 @@ def parse_moment(text: str, now: datetime | None = None, zone: tzinfo | None = N
         else:
             moment = datetime.fromisoformat(text)
             moment.astimezone()  # the years 1 and 9999 overflow
-    except (ValueError, OverflowError, IndexError):
+    except ValueError, OverflowError, IndexError:
         examples = '42, "10 minutes ago", 14:05:30 or 2030-05-02T14:05:30Z'
         raise ValueError(f"{text!r} is neither a revision nor a time; write it like {examples}") from None
     return aware(moment, zone)

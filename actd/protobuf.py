@@ -48,7 +48,7 @@ class Field(NamedTuple):
     form: str
     """"int", "uint", "bool", "bytes", "text" or "message"."""
     repeated: bool = False
-    inner: "Spec | None" = None
+    inner: Spec | None = None
 
 
 Spec = dict[int, Field]

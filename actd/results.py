@@ -3,14 +3,12 @@
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict
 
-M = TypeVar("M", bound=BaseModel)
 
-
-def construct_unchecked(cls: type[M], fields: dict[str, Any]) -> M:
+def construct_unchecked[M: BaseModel](cls: type[M], fields: dict[str, Any]) -> M:
     """Return a result from fields that already have the right types, defaults included.
 
     Does the same as `cls.model_construct(**fields)` in a quarter of the time, which dominates the cost of small
@@ -161,7 +159,7 @@ class TxnResult(Result):
     """
 
     succeeded: bool = False
-    results: "tuple[PutResult | RangeResult | DeleteResult | TxnResult, ...]" = ()
+    results: tuple[PutResult | RangeResult | DeleteResult | TxnResult, ...] = ()
 
     def __bool__(self) -> bool:
         return self.succeeded

@@ -11,7 +11,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from pydantic import ValidationError
 
@@ -29,7 +29,6 @@ except ModuleNotFoundError as missing:
 
 __all__ = ["ActdSettingsSource", "AsyncLiveSettings", "InvalidSettings", "LiveSettings"]
 
-S = TypeVar("S", bound=BaseSettings)
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -75,7 +74,7 @@ class ActdSettingsSource(_PairsSource):
         super().__init__(settings_cls, prefix, client.get_prefix(_checked(prefix)).pairs)
 
 
-class _LiveSettings(Generic[S]):
+class _LiveSettings[S: BaseSettings]:
     """Settings of either kind of client."""
 
     def __init__(self, settings_cls: type[S], prefix: str, on_change: Callable[[S], object] | None) -> None:
@@ -130,7 +129,7 @@ class _LiveSettings(Generic[S]):
         _LOG.error("the settings in %s are no longer updated: %s", self._prefix, error)
 
 
-class LiveSettings(_LiveSettings[S]):
+class LiveSettings[S: BaseSettings](_LiveSettings[S]):
     """A context manager whose `current` settings follow the keys of a prefix.
 
     The keys are passed to the class as arguments, so by default they override its environment variables. Invalid keys
@@ -177,7 +176,7 @@ class LiveSettings(_LiveSettings[S]):
             self._give_up(error)
 
 
-class AsyncLiveSettings(_LiveSettings[S]):
+class AsyncLiveSettings[S: BaseSettings](_LiveSettings[S]):
     """`LiveSettings` for asyncio and `async with`. `on_change` is a plain function, which runs in the event loop."""
 
     def __init__(

@@ -99,7 +99,7 @@ class SnapshotFile:
             path=self._path, size_bytes=self._size_bytes, sha256=self._tail, storage_version=storage_version
         )
 
-    def __enter__(self) -> "SnapshotFile":
+    def __enter__(self) -> SnapshotFile:
         return self
 
     def __exit__(self, _kind: type[BaseException] | None, _error: object, _trace: TracebackType | None) -> None:

@@ -5,15 +5,13 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, NoReturn, TypeVar, Unpack
+from typing import Any, NoReturn, Unpack
 
 from actd import calls, protobuf
 from actd.calls import Call, Key, LeaseLike, RangeOptions, as_bytes, as_int, lease_id
 from actd.results import TxnResult
 from protocol import rpcs
 from protocol.varint import varint
-
-R = TypeVar("R")
 
 _EQUAL, _GREATER, _LESS, _NOT_EQUAL = range(4)
 _TARGETS = {"version": (0, 4), "create_revision": (1, 5), "mod_revision": (2, 6), "value": (3, 7), "lease": (4, 8)}
@@ -131,7 +129,7 @@ class Delete(Operation):
 class Nested(Operation):
     """A transaction within the transaction."""
 
-    def __init__(self, txn: "TxnParts") -> None:
+    def __init__(self, txn: TxnParts) -> None:
         super().__init__(4, txn.body())
 
 
@@ -163,31 +161,31 @@ class TxnParts(_Unevaluated):
         return Call(rpcs.TXN, self.body(), calls.read_txn, False, timeout_s)
 
 
-def _all_of(kind: type[R], arguments: tuple[R, ...], expected: str) -> tuple[R, ...]:
+def _all_of[R](kind: type[R], arguments: tuple[R, ...], expected: str) -> tuple[R, ...]:
     for argument in arguments:
         if not isinstance(argument, kind):
             raise TypeError(f"{expected}, not {type(argument).__name__}")
     return arguments
 
 
-class Txn(TxnParts, Generic[R]):
+class Txn[R](TxnParts):
     """A transaction to build; `commit` sends it."""
 
     def __init__(self, send: Callable[[Call[TxnResult]], R]) -> None:
         super().__init__()
         self._send = send
 
-    def if_(self, *conditions: Condition) -> "Txn[R]":
+    def if_(self, *conditions: Condition) -> Txn[R]:
         """Add conditions. The branch `then` runs if all of them are true."""
         self._conditions += _all_of(Condition, conditions, 'if_ takes conditions such as version("k") == 0')
         return self
 
-    def then(self, *operations: Operation) -> "Txn[R]":
+    def then(self, *operations: Operation) -> Txn[R]:
         """Add operations to run if all conditions are true."""
         self._then += _all_of(Operation, operations, "then takes Put, Get, Delete or Nested")
         return self
 
-    def else_(self, *operations: Operation) -> "Txn[R]":
+    def else_(self, *operations: Operation) -> Txn[R]:
         """Add operations to run if a condition is false."""
         self._else += _all_of(Operation, operations, "else_ takes Put, Get, Delete or Nested")
         return self

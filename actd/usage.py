@@ -16,7 +16,7 @@ from actd.errors import ActdError, Unsupported
 from actd.results import Member
 from protocol.children import Children, child_name
 from protocol.documents.clients import LIST, ClientList
-from protocol.documents.rpc import D, Document, Rpc
+from protocol.documents.rpc import Document, Rpc
 from protocol.documents.usage import (
     DISK_USAGE,
     SLOW_REQUESTS,
@@ -81,7 +81,7 @@ async def clients(client: AsyncClient) -> ClientList:
 
 async def du(
     client: AsyncClient, prefix: str | bytes = "", separator: str | bytes = "/", limit: int = 50
-) -> AsyncGenerator[DiskUsage, None]:
+) -> AsyncGenerator[DiskUsage]:
     """Yield the sizes of the `limit` largest children of `prefix` as they are measured; the last result is complete.
 
     etcd cannot measure, so the client reads all keys and values there, and `history_bytes` is None.
@@ -115,12 +115,12 @@ async def _du_by_pages(client: AsyncClient, request: DiskUsageRequest) -> AsyncI
         limit = max(1, min(2 * limit, PAGE_KEYS_MAX, limit * PAGE_BYTES // sum(sizes)))
 
 
-async def _ask(client: AsyncClient, rpc: Rpc[D], request: Document | None, timeout_s: float) -> list[D]:
+async def _ask[D: Document](client: AsyncClient, rpc: Rpc[D], request: Document | None, timeout_s: float) -> list[D]:
     async with client.documents(rpc, request, timeout_s=timeout_s) as responses:
         return [response async for response in responses]
 
 
-async def _ask_members(
+async def _ask_members[D: Document](
     client: AsyncClient, members: Members | None, rpc: Rpc[D], request: Document | None, timeout_s: float
 ) -> tuple[list[D], dict[str, str]]:
     """Return the responses of all members, and the reasons of those that have given none."""

@@ -34,9 +34,7 @@ def _actd_isolation(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def actd_node(
-    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, _actd_isolation: None
-) -> "Iterator[Node]":
+def actd_node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, _actd_isolation: None) -> Iterator[Node]:
     """A running node of actd with an empty store."""
     from actd_server.testing import temporary_node
 
@@ -47,7 +45,7 @@ def actd_node(
 
 
 @pytest.fixture
-def actd_client(actd_node: "Node") -> "Iterator[Client]":
+def actd_client(actd_node: Node) -> Iterator[Client]:
     """A client of `actd_node`."""
     with actd_node.client() as client:
         yield client
@@ -56,7 +54,7 @@ def actd_client(actd_node: "Node") -> "Iterator[Client]":
 @pytest.fixture
 def actd_cluster(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, _actd_isolation: None
-) -> "Iterator[Cluster]":
+) -> Iterator[Cluster]:
     """Three nodes of actd with a leader, which can be killed, restarted, paused and cut off."""
     from actd_server.testing import temporary_cluster
 
@@ -66,7 +64,7 @@ def actd_cluster(
         _report_logs(request, cluster.nodes)
 
 
-def _report_logs(request: pytest.FixtureRequest, nodes: "Sequence[Node]") -> None:
+def _report_logs(request: pytest.FixtureRequest, nodes: Sequence[Node]) -> None:
     for node in nodes:
         end = node.log.splitlines()[-REPORTED_LOG_LINES:]
         request.node.add_report_section("teardown", f"log of actd {node.name}", "\n".join(end))

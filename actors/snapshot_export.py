@@ -43,7 +43,7 @@ class SnapshotExporter:
         self.metrics = ActorMetrics()
         self.deadline: Millis | None = None
         self._open_engine = open_engine
-        self._exports: dict[str, Generator[ExportPiece, None, None]] = {}
+        self._exports: dict[str, Generator[ExportPiece]] = {}
         self._wanted: list[str] = []
         """The export of each piece that the gateway waits for."""
         self._handlers: Handlers[[], list[Effect]] = Handlers()
@@ -97,7 +97,7 @@ class SnapshotExporter:
         self._exports.pop(message.name).close()
         return [Send("applier", ExportClosed(name=message.name))]
 
-    def _pieces(self, name: str) -> Generator[ExportPiece, None, None]:
+    def _pieces(self, name: str) -> Generator[ExportPiece]:
         with closing(self._open_engine(snapshot_path(name))) as engine:
             try:
                 yield from _pieces_of(engine, name)
@@ -105,7 +105,7 @@ class SnapshotExporter:
                 raise engine.classify_error(error) from None
 
 
-def _pieces_of(engine: Engine, name: str) -> Generator[ExportPiece, None, None]:
+def _pieces_of(engine: Engine, name: str) -> Generator[ExportPiece]:
     file = etcd_file(engine)
     remaining, size = file.size, 0
     parts: list[bytes] = []

@@ -7,8 +7,8 @@ is unpacked only up to a bound.
 
 import hashlib
 import re
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from copy import copy
@@ -40,11 +40,6 @@ from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, 
 from protocol.entries import Entry, check_checksums
 from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
-
-if sys.version_info >= (3, 14):
-    from compression import zstd as zstd
-else:
-    from backports import zstd as zstd
 
 NoteKind = Literal["seen", "wanted", "damaged", "refuted", "cut", "late", "probe", "withdrawn"]
 
@@ -114,7 +109,7 @@ class Archive:
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
 
-    def twin(self) -> "Archive":
+    def twin(self) -> Archive:
         """Return an archive that knows what this one does, for calls beside those of another thread."""
         twin = copy(self)
         vars(twin).update({name: each.copy() for name, each in vars(self).items() if type(each) in (dict, set)})
@@ -585,7 +580,7 @@ class Archive:
                     break
                 entries.append(entry)
             check_checksums(entries, Corruption)
-        except (ValueError, Corruption, msgpack.UnpackException):
+        except ValueError, Corruption, msgpack.UnpackException:
             entries = []
         if len(entries) != count or rows.read_bytes(1):
             raise self.damage(log.name, "does not have the entries that its name says")

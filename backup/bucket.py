@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 from urllib.parse import unquote
 
 from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, NEXT_FORMAT_DIR, NOTE, PROBE, parse
@@ -24,8 +24,6 @@ from protocol.errors import ConfigError, DiskFailed, NodeError
 from protocol.files import publish
 from storage.engine.disk import PosixDisk
 from storage.volumes import UNLIMITED_BYTES
-
-Result = TypeVar("Result")
 
 CLOUDS: Final = ("AWS_", "GOOGLE_", "AZURE_")
 """How the names of their variables begin."""
@@ -179,7 +177,7 @@ def _masked(text: str) -> str:
     return text
 
 
-def within_deadline(
+def within_deadline[Result](
     request: Callable[[], Result], size: int, *, can_repeat: bool = True, bytes_per_s: float = 0
 ) -> Result:
     """Return the first answer to a request for `size` bytes. If it is late, it is sent again beside the first.
@@ -354,7 +352,7 @@ class Directory:
                 _check_mount(self.root.resolve(), self._memory)
                 self._remembered_mount = mount
 
-    def _call(self, call: Callable[[], Result], size: int = 0) -> Result:
+    def _call[Result](self, call: Callable[[], Result], size: int = 0) -> Result:
         with _failing(self.root, passes=(BucketFailed, FileNotFoundError)):
             return within_deadline(call, size)
 

@@ -115,7 +115,7 @@ class About(BaseModel):
     ends: tuple[tuple[int, int, int], ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     """The last earlier generations, each with its last restorable index, and until when that is to be kept."""
 
-    def follows(self, other: "About") -> bool:
+    def follows(self, other: About) -> bool:
         """Return whether its timeline is that of `other`, or descends from that. A fork is another cluster."""
         is_descendant = any(each.id == last.id for each in self.lineage for last in other.lineage[-1:])
         return is_descendant and not has_fork(self.lineage, other.lineage)
@@ -142,7 +142,7 @@ class Target(NamedTuple):
     """The clock of whoever asks for a time, if it is known."""
 
     @classmethod
-    def of(cls, moment: int | datetime | None) -> "Target":
+    def of(cls, moment: int | datetime | None) -> Target:
         if not isinstance(moment, datetime):
             return cls(revision=moment)
         return cls(unix_ms=round(moment.timestamp() * 1000), now_ms=round(datetime.now(UTC).timestamp() * 1000))
@@ -359,7 +359,7 @@ class History:
         """Return the time from which the age of a point counts. Doubt makes nothing older, unless it has not come."""
         return point.unix_ms if point.unix_ms <= now_ms else self.latest_ms(point)
 
-    def learn_times(self, child: "History") -> None:
+    def learn_times(self, child: History) -> None:
         """Take the doubts of a later generation, whose clock can show that this one was ahead.
 
         Those of a branch count only if it has begun before the time of its branch point. None count if this one has
@@ -479,7 +479,7 @@ class History:
             )
             raise self.refusal(self.end, problem)
 
-    def continues(self, other: "History") -> bool:
+    def continues(self, other: History) -> bool:
         """Return whether its timeline descends from that of `other` with all its entries, and that one has ended."""
         later = self.timelines_after(other)
         return bool(later) and not other.has_run_beside(self) and other.is_within(later)
@@ -491,14 +491,14 @@ class History:
         kept = [point for point in self.points if is_ceded and point.index == ceded_at]
         return _has_all(later, kept[0] if kept else self.named_end)
 
-    def has_run_beside(self, child: "History") -> bool:
+    def has_run_beside(self, child: History) -> bool:
         """Return whether it has noted a later generation as its branch, or an ancestor of that."""
         if self.about is None:
             return False
         is_parted = any(each.id in self.about.parted for each in child.timelines_after(self))
         return is_parted or child.generation.began_ms in self.about.branches
 
-    def timelines_after(self, other: "History") -> Lineage:
+    def timelines_after(self, other: History) -> Lineage:
         """Return its lineage after the timeline of `other`; nothing unless it descends from that."""
         if self.about is None or other.about is None or not self.about.follows(other.about):
             return ()

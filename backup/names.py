@@ -55,7 +55,7 @@ class Point(NamedTuple):
     doubts: int = 0
 
     @classmethod
-    def of(cls, state: StoreState) -> "Point":
+    def of(cls, state: StoreState) -> Point:
         return cls(state.applied, state.term, state.revision, state.unix_ms, state.doubts)
 
     @property

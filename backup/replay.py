@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged
 from backup.bucket import BucketFailed
@@ -68,10 +68,7 @@ def keys_hash_slices(engine: Engine) -> Generator[None, None, tuple[int, int]]:
     return max(state.compacted, 0), (yield from hash_slices(engine, state.revision, state.compacted, SLICE_ROWS))
 
 
-Outcome = TypeVar("Outcome")
-
-
-def finish(slices: Generator[None, None, Outcome]) -> Outcome:
+def finish[Outcome](slices: Generator[None, None, Outcome]) -> Outcome:
     """Run all slices, and return their result."""
     while True:
         try:
@@ -326,7 +323,7 @@ class Replay:
             raise history.refusal_of(to, Point.of(store.state()))
         return stop.check_agreed(history)
 
-    def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: "_Stop") -> bool:
+    def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: _Stop) -> bool:
         """Apply the entries of one file; return whether the target is after them."""
         to = stop.to
         if store.applied >= part.first and _differs(entries[store.applied - part.first], stop.last_entry, store):

@@ -84,7 +84,7 @@ class Command(typer.Typer):
     def _reporting(self) -> Iterator[None]:
         try:
             yield
-        except (typer.Exit, typer.Abort, typer.BadParameter, BrokenPipeError):
+        except typer.Exit, typer.Abort, typer.BadParameter, BrokenPipeError:
             raise  # typer handles them
         except Exception as error:
             print(f"{self._name}: {describe(error)}", file=sys.stderr)

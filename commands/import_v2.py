@@ -48,7 +48,7 @@ class Node(NamedTuple):
     ttl_s: int
     """Remaining time to live; 0: none."""
 
-    def equals(self, other: "Node | None") -> bool:
+    def equals(self, other: Node | None) -> bool:
         """Return whether another server has the same node."""
         if other is None or self.value != other.value or bool(self.ttl_s) != bool(other.ttl_s):
             return False

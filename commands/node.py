@@ -114,7 +114,7 @@ def settings_of(arguments: Sequence[str]) -> Settings:
     return settings
 
 
-def directory_of(settings: Settings, *places: Path) -> "NodeDirectory | None":
+def directory_of(settings: Settings, *places: Path) -> NodeDirectory | None:
     """Return the directory of `actd init` or `actd join` whose certificates a node uses, or else one of `places`."""
     names = (prefix + name for name in ("cert-file", "trusted-ca-file") for prefix in ("", "peer-"))
     for path in (*(Path(file).absolute().parent.parent for file in map(settings.text, names) if file), *places):
@@ -126,7 +126,7 @@ def directory_of(settings: Settings, *places: Path) -> "NodeDirectory | None":
     return None
 
 
-def keeper_of(settings: Settings, config_file: Path) -> "Keeper | None":
+def keeper_of(settings: Settings, config_file: Path) -> Keeper | None:
     """Return the keeper of a node that `actd init` or `actd join` has made, after it has renewed what is due."""
     if (node := directory_of(settings)) is None:
         return None
@@ -229,7 +229,7 @@ def erase_keys(settings: Settings, data_dir: Path) -> None:
         get_logger().error("authorities_kept", reason=str(error), remedy=remedy)
 
 
-def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: "Keeper | None") -> int:
+def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: Keeper | None) -> int:
     """Run the node until it is stopped or fails. Return the exit status."""
     log = get_logger()
     for event, fields in settings.warnings:

@@ -69,7 +69,7 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         rows.append((names[member], ",".join(record.peer_urls), log, action))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        typer.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+        typer.echo("  ".join(map(str.ljust, row, widths, strict=True)).rstrip())
     if isinstance(plan, Move):
         typer.echo("\nThe members that answer are a quorum. Nothing is lost.")
         return

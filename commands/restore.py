@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgpack
 import structlog
@@ -107,7 +107,6 @@ READ_ATTEMPTS: Final = 4
 """Of a restore at the start. A server answers alike for a file that it has lost, and in a bad moment."""
 FLAG: Final = typer.Option(help="instead of a cluster file: as the flag of `actd`")
 
-Result = TypeVar("Result")
 
 app = Command("restore", __doc__)
 
@@ -372,7 +371,7 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         raise StartRefused("its predecessor has returned, and writes to the backup again")
 
 
-def _at_last(request: Callable[[Generation], Result], generation: Generation) -> Result:
+def _at_last[Result](request: Callable[[Generation], Result], generation: Generation) -> Result:
     """Ask until the bucket answers. A beat stops a predecessor, so this node must serve or take that back."""
     while True:
         try:
@@ -473,7 +472,7 @@ def restored_lineage(file: BoltFile, source: str, first: Index) -> Lineage:
     return (*parent, Timeline(unnamed, int(Origin.RESTORE), 0, last, commit, first, *times))[-LINEAGE_MAX:]
 
 
-def write_directory(
+def write_directory[Result](
     directory: DataDirectory, config: StorageConfig, term: Term, mark: LogMark, fill: Callable[[RocksEngine], Result]
 ) -> Result:
     """Create the files of a node whose log is empty after `mark`; return the result of `fill`.

@@ -100,7 +100,7 @@ def print_members(members: Sequence[Member]) -> None:
         rows.append((address_of(each), f"{each.id:x}", state, printable(each.name)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        typer.echo("  ".join(map(str.ljust, row, widths)).rstrip())
+        typer.echo("  ".join(map(str.ljust, row, widths, strict=True)).rstrip())
 
 
 def choose_recipients(members: Sequence[Member], to: str) -> list[Member]:

@@ -70,7 +70,7 @@ async def on_error(request: Request, error: Exception) -> Response:
     return JSONResponse({"error": text}, status)
 
 
-def live(items: AsyncGenerator[Any, None]) -> Response:
+def live(items: AsyncGenerator[Any]) -> Response:
     """Return a response that sends each item as one line of JSON, until the browser disconnects or `items` ends.
 
     An error ends the stream with the line `{"failure": {"status": ..., "error": ...}}`.
@@ -78,7 +78,7 @@ def live(items: AsyncGenerator[Any, None]) -> Response:
     return StreamingResponse(_lines(items), media_type="application/x-ndjson", headers={"Cache-Control": "no-store"})
 
 
-async def _lines(items: AsyncGenerator[Any, None]) -> AsyncIterator[str]:
+async def _lines(items: AsyncGenerator[Any]) -> AsyncIterator[str]:
     following: asyncio.Task[Any] | None = None
     yield "\n"  # the browser sees at once that the stream is open
     try:

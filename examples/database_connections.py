@@ -65,7 +65,7 @@ def rotate(client: Client, name: str, administrator: str) -> str:
 
 
 @contextlib.contextmanager
-def connections(client: Client, name: str) -> "Iterator[ConnectionPool[psycopg.Connection]]":
+def connections(client: Client, name: str) -> Iterator[ConnectionPool[psycopg.Connection]]:
     """Return a context with a connection pool that always uses the current settings."""
     key = settings_key(name)
     with client.cache(key) as settings:
@@ -76,7 +76,7 @@ def connections(client: Client, name: str) -> "Iterator[ConnectionPool[psycopg.C
             yield pool
 
 
-def replace_connections(changes: Iterator[object], pool: "ConnectionPool[psycopg.Connection]") -> None:
+def replace_connections(changes: Iterator[object], pool: ConnectionPool[psycopg.Connection]) -> None:
     """Replace all connections after each change; those in use are replaced when they are returned to the pool."""
     for _ in changes:
         pool.drain()

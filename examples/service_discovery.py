@@ -55,7 +55,7 @@ def configuration(addresses: Iterable[str], listen: str) -> str:
     )
 
 
-def start_nginx(directory: Path) -> "subprocess.Popen[bytes]":
+def start_nginx(directory: Path) -> subprocess.Popen[bytes]:
     """Start nginx with `nginx.conf` in `directory`. Return when it accepts signals."""
     nginx = subprocess.Popen(["nginx", "-p", directory, "-c", "nginx.conf", "-e", "stderr"])
     while not (directory / "nginx.pid").exists():

@@ -19,7 +19,7 @@ CRC-32C. That is the author's, and travels with the entry: each log has checksum
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
+from typing import Any, Final, NamedTuple, get_type_hints
 
 import msgpack
 from pydantic import GetCoreSchemaHandler
@@ -29,9 +29,6 @@ from protocol.checksum import CHECKSUM_BYTES, checksum_of, ends_with_checksum
 from protocol.errors import Corruption, NodeError
 from protocol.packer import unpack_fields
 from protocol.types import NO_MEMBER, Index, LeaseId, MemberId, Term
-
-Named = TypeVar("Named", bound=tuple[Any, ...])
-
 
 UPKEEP_FORMAT_VERSION: Final = 1
 UPKEEP_ITEMS_MAX: Final = 500
@@ -55,7 +52,7 @@ _JUMPED_MASK: Final = 0x01
 _TIME_BYTES: Final = 9
 
 
-def validated_by_position(cls: type[Named]) -> type[Named]:
+def validated_by_position[Named: tuple[Any, ...]](cls: type[Named]) -> type[Named]:
     """Class decorator: pydantic accepts a tuple or list with exactly the items of this named tuple, in order."""
 
     def schema(_source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:

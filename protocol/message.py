@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict
 
 from protocol.unchecked import make_message
 
-REGISTRY: dict[str, type["Message"]] = {}
+REGISTRY: dict[str, type[Message]] = {}
 """Message classes by the name of their kind."""
 LABEL_BYTES: Final = 48
 """Width of `Message.label`; no name of a kind is longer."""

@@ -47,7 +47,7 @@ class PeerHeader(NamedTuple):
         )
 
     @classmethod
-    def unpack(cls, data: bytes) -> "PeerHeader":
+    def unpack(cls, data: bytes) -> PeerHeader:
         """Return the header in `data`.
 
         Raises:

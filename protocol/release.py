@@ -23,7 +23,7 @@ def commit() -> str:
         return PACKAGED_COMMIT or "unknown"
     try:
         return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True)[:COMMIT_DIGITS]
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

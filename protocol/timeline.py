@@ -77,7 +77,7 @@ class Timeline(NamedTuple):
         is_from_backup = self.origin == Origin.RESTORE and self.first == self.branch.index
         return self.commit if is_from_backup else self.branch.index
 
-    def named(self, random_bits: int, unix_ms: int) -> "Timeline":
+    def named(self, random_bits: int, unix_ms: int) -> Timeline:
         """Return the timeline with the lower half of its id."""
         return self._replace(id=TimelineId(self.id | random_bits % _HALF | 1), unix_ms=unix_ms)
 
@@ -179,7 +179,7 @@ def lineage_of(fields: object) -> Lineage:
         rows = [(*row[:3], *row[3], *row[4:]) for row in fields]  # type: ignore[attr-defined]  # checked by trying
         if all(type(number) is int and number >= 0 for row in rows for number in row):
             return tuple([Timeline(r[0], int(Origin(r[1])), r[2], LogPosition(r[3], r[4]), r[5], *r[6:]) for r in rows])
-    except (ValueError, TypeError, IndexError, KeyError):
+    except ValueError, TypeError, IndexError, KeyError:
         pass
     raise Corruption("undecodable timelines")
 

@@ -100,7 +100,7 @@ def cluster_version_of(configuration: bytes) -> ClusterVersion:
             return ClusterVersion(Version(1), is_held=False)
         if type(version) is int and 0 < version < 1 << 16 and type(is_held) is bool:
             return ClusterVersion(Version(version), is_held)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         pass
     raise Corruption(f"undecodable configuration of {len(configuration)} bytes")
 

@@ -136,7 +136,7 @@ class Configuration:
         return packed
 
     @classmethod
-    def decode(cls, data: bytes) -> "Configuration":
+    def decode(cls, data: bytes) -> Configuration:
         """Return the configuration in `data`.
 
         Raises:
@@ -163,13 +163,13 @@ class Configuration:
         raise Corruption(f"configuration of format {number}, this build knows {CONFIGURATION_FORMAT_VERSION}")
 
     @classmethod
-    def readable(cls, data: bytes, newest_version: Version) -> "Configuration":
+    def readable(cls, data: bytes, newest_version: Version) -> Configuration:
         """As `decode`; raises `UnsupportedVersion` if the cluster version in `data` is above `newest_version`."""
         require_readable(cluster_version_of(data).number, newest_version)
         return cls.decode(data)
 
     @classmethod
-    def received(cls, data: bytes, newest_version: Version) -> "Configuration":
+    def received(cls, data: bytes, newest_version: Version) -> Configuration:
         """Return the configuration that another member has sent.
 
         Raises:
@@ -191,7 +191,7 @@ class Configuration:
         if member in self.members or member in self.removed:
             require_supported(self.version)
 
-    def with_member(self, member: MemberId, record: MemberRecord) -> "Configuration":
+    def with_member(self, member: MemberId, record: MemberRecord) -> Configuration:
         """Return a copy with `record` for `member`; roles do not change."""
         return replace(self, members={**self.members, member: record})
 
@@ -199,7 +199,7 @@ class Configuration:
         """Return the removed members whose machines can still take their place."""
         return {member: record for member, record in self.returning.items() if record.peer_urls}
 
-    def with_awaited(self, member: MemberId, record: MemberRecord) -> "Configuration":
+    def with_awaited(self, member: MemberId, record: MemberRecord) -> Configuration:
         """Return a copy with `record` for an awaited member. Without URLs, it stays out."""
         return replace(self, returning={**self.returning, member: record})
 
@@ -208,7 +208,7 @@ class Configuration:
         records = self.members | self.awaited()
         return {member: record for member, record in records.items() if record.is_held and not record.is_allowed}
 
-    def with_returning(self, before: "Configuration", lost: Collection[MemberId]) -> "Configuration":
+    def with_returning(self, before: Configuration, lost: Collection[MemberId]) -> Configuration:
         """Return a copy in which the members `lost` of the configuration `before` are removed, and can return."""
         returning = dict(self.returning)
         for member in lost:
@@ -229,7 +229,7 @@ class Configuration:
         members: dict[MemberId, MemberRecord],
         *,
         auto_leave: bool,
-    ) -> "Configuration":
+    ) -> Configuration:
         """Return the joint configuration that leads to `voters` and `learners`.
 
         A voter that becomes a learner still votes in the outgoing half until the joint configuration ends.
@@ -255,7 +255,7 @@ class Configuration:
         gone = sorted(member for member in self.members if member not in members)
         return tuple(member for member in (*self.removed, *gone) if member not in members)[-REMOVED_REMEMBERED_MAX:]
 
-    def leave_joint(self) -> "Configuration":
+    def leave_joint(self) -> Configuration:
         assert self.joint, "only a joint configuration can be left"
         learners = tuple(sorted({*self.learners, *self.learners_next}))
         alive = {*self.voters, *learners}
@@ -265,7 +265,7 @@ class Configuration:
             self, outgoing=(), learners=learners, learners_next=(), auto_leave=False, members=members, removed=removed
         )
 
-    def alone(self, member: MemberId, record: MemberRecord) -> "Configuration":
+    def alone(self, member: MemberId, record: MemberRecord) -> Configuration:
         """Return the configuration in which all others are removed, and `member` votes."""
         return replace(
             self,
@@ -282,7 +282,7 @@ class Configuration:
 
     def branched(
         self, origin: Origin, last: LogPosition, commit: Index, bits: int, unix_ms: int, times: Times = NO_TIMES
-    ) -> "Configuration":
+    ) -> Configuration:
         """Return a copy with a new timeline, if the cluster version has timelines. See `protocol.timeline.branched`."""
         if self.version < V0_4:
             return self

@@ -12,7 +12,7 @@ invariants between the topics.
 
 import random
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from protocol.entries import Entry, EntryKind, HardState, LogPosition
 from protocol.errors import ErrorCode, InvariantViolation
@@ -38,8 +38,6 @@ from raft.transfer import LeadershipTransfer
 
 APPLY_BYTES_MAX: Final = 8 << 20
 """Bytes of entries in one `take_committed`; the rest follows in the next turn."""
-
-Kind = TypeVar("Kind", bound=PeerMessage)
 
 
 class Raft(MemberState):
@@ -107,7 +105,7 @@ class Raft(MemberState):
         self._pause_credited_at: Millis | None = None
         """The leader message, or quorum check, after which a pause of this process was credited last."""
 
-    def _on(self, kind: type[Kind], handler: Callable[[MemberId, Kind], None]) -> None:
+    def _on[Kind: PeerMessage](self, kind: type[Kind], handler: Callable[[MemberId, Kind], None]) -> None:
         self._handlers[kind] = handler
 
     # --- state for the owner ----------------------------------------------------------------------

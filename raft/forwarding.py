@@ -6,7 +6,7 @@ the leader does with a copy differs for each kind, and so it is not here.
 """
 
 from abc import ABC, abstractmethod
-from typing import ClassVar, Final, Generic, TypeVar
+from typing import ClassVar, Final
 
 from protocol.errors import ErrorCode
 from protocol.types import NO_MEMBER, Millis, Term
@@ -15,10 +15,8 @@ from raft.state import FAR_FUTURE, MemberState
 RETRY_HEARTBEATS: Final = 2
 """Heartbeat intervals until a request is sent again, unless its kind has another delay."""
 
-Body = TypeVar("Body")
 
-
-class Request(Generic[Body]):
+class Request[Body]:
     """An unanswered request. `batch_numbers` are the owner's names for what waits for it."""
 
     def __init__(self, context: int, term: Term, batch_numbers: list[int], body: Body, give_up_at: Millis) -> None:
@@ -34,7 +32,7 @@ class Request(Generic[Body]):
         """How often the body was sent, if the kind repeats a request without it."""
 
 
-class RequestTable(ABC, Generic[Body]):
+class RequestTable[Body](ABC):
     """The unanswered requests of one kind, and the refusals that the owner has not taken yet."""
 
     give_up_election_timeouts: ClassVar[int] = 5

@@ -60,7 +60,7 @@ class BatchWindow:
         )
 
     @classmethod
-    def unpack(cls, data: bytes) -> "BatchWindow":
+    def unpack(cls, data: bytes) -> BatchWindow:
         if not _HEADER.size <= len(data) <= _HEADER.size + _BITMAP_BYTES:
             raise Corruption(f"window of applied batches of {len(data)} bytes")
         incarnation, highest = _HEADER.unpack_from(data)

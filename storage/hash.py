@@ -123,7 +123,7 @@ class CompactedChanges(NamedTuple):
     size: int = 0
     """Number of bytes in `crc`."""
 
-    def extended(self, row: bytes, main: int, sub: int) -> "CompactedChanges":
+    def extended(self, row: bytes, main: int, sub: int) -> CompactedChanges:
         """Return the hash with one more change, which is given by its record or its stub."""
         if row[0] != STUB:
             data = b"".join(etcd_version(log_key(main, sub), row))
@@ -372,7 +372,7 @@ class CheckWalk:
         self._next_key = KV
         return True
 
-    def _look_ahead(self, engine: Engine, checked: int, revision: int) -> Generator[None, None, None]:
+    def _look_ahead(self, engine: Engine, checked: int, revision: int) -> Generator[None]:
         budget, spans = SliceBudget(engine.timings), []
         rows = islice(engine.scan(log_key(checked + 1, 0), log_key(revision + 1, 0)), ROWS_AHEAD_MAX)
         count = 0

@@ -12,9 +12,8 @@ Invariants: at most one value per (key, end); a lookup never returns a removed v
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-Value = TypeVar("Value")
 REMOVED_MIN: Final = 32
 """The trees are not rebuilt for fewer removed ranges."""
 
@@ -40,7 +39,7 @@ def merge_ranges(ranges: Iterable[KeyRange]) -> list[KeyRange]:
     return merged
 
 
-class _Range(Generic[Value]):
+class _Range[Value]:
     """One bounded range."""
 
     __slots__ = ("alive", "end", "start", "value")
@@ -52,7 +51,7 @@ class _Range(Generic[Value]):
         self.alive = True
 
 
-class _Tree(Generic[Value]):
+class _Tree[Value]:
     """Ranges sorted by start; never changed after construction."""
 
     __slots__ = ("ranges", "reach")
@@ -89,7 +88,7 @@ class _Tree(Generic[Value]):
                 yield key_range.value, first, bisect_left(keys, key_range.end)
 
 
-class KeyRanges(Generic[Value]):
+class KeyRanges[Value]:
     """Values by key or key range."""
 
     def __init__(self) -> None:

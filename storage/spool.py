@@ -75,7 +75,7 @@ class Spooled:
     def __len__(self) -> int:
         return self._size
 
-    def part(self, begin: int, end: int) -> "Spooled":
+    def part(self, begin: int, end: int) -> Spooled:
         """Return the bytes from `begin` up to `end`, or up to the last, without reading them."""
         end = min(end, self._size)
         return Spooled(self.source, self._offset + begin, max(0, end - begin))

@@ -82,7 +82,7 @@ class Browser:
         decoded: dict[str, Any] = json.loads(message)
         return decoded
 
-    def open(self, url: str, width: int = 1360, height: int = 820) -> "Page":
+    def open(self, url: str, width: int = 1360, height: int = 820) -> Page:
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         page = Page(self, self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"])
         for domain in ("Page", "Runtime", "Log", "Network"):

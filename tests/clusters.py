@@ -34,7 +34,7 @@ SHORT_TTL_S = 8
 
 DEFAULT_LINKS: dict[str, object] = {}
 """Section `links` of all clusters; the option `--link-sockets` sets it."""
-RUNNING_CLUSTERS: "list[Cluster]" = []
+RUNNING_CLUSTERS: list[Cluster] = []
 """The clusters that are running."""
 
 

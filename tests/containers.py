@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from programs import need
 
+from tools.release.dependencies import install_python
 from tools.release.installation import BASE_IMAGE, PYTHON
 
 sys.path.append(str(Path(__file__).parent / "interop"))
@@ -40,12 +41,13 @@ tmp_dir = "{directory}/engine"
 def debian_archive() -> Path:
     """Return a tar file of a minimal Debian with Python and systemd, in this machine's version. It is made once."""
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    if not (archive := CACHE / f"debian-{suite}.tar").exists():
+    if not (archive := CACHE / f"debian-{suite}-{PYTHON}.tar").exists():
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as directory:
             root, packages = Path(directory, "root"), "--include=ca-certificates,python3,systemd,dbus"
             subprocess.run(["debootstrap", "--variant=minbase", packages, suite, root], check=True)
-            (root / "usr/local/bin" / PYTHON).symlink_to(f"/usr/bin/{PYTHON}")  # as in the image `python`
+            install_python(root, Path("opt/python"))
+            (root / "usr/local/bin" / PYTHON).symlink_to(f"/opt/python/bin/{PYTHON}")  # as in the image `python`
             Path(shutil.make_archive(str(root), "tar", root)).rename(archive)
     return archive
 
@@ -54,8 +56,8 @@ def debian_archive() -> Path:
 def own_podman() -> Iterator[None]:
     """Return a context in which podman has only `BASE_IMAGE`, and keeps everything in a temporary directory."""
     need("debootstrap", "podman", "runc", "go")
-    if os.geteuid() != 0 or not Path("/usr/bin", PYTHON).exists():
-        pytest.skip("needs root, and the version of Python that Debian has")
+    if os.geteuid() != 0 or not shutil.which("micromamba"):
+        pytest.skip("needs root and micromamba")
     # podman refuses a path as long as `tmp_path`
     with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as monkeypatch:
         for variable, text in (("CONTAINERS_STORAGE_CONF", STORAGE), ("CONTAINERS_CONF", ENGINE)):

@@ -150,7 +150,7 @@ class FlagCluster:
         return f"127.0.0.1:{self.client[at]}"
 
     @contextlib.contextmanager
-    def running(self) -> Iterator["FlagCluster"]:
+    def running(self) -> Iterator[FlagCluster]:
         """Start all nodes; return a context with the cluster, and kill them at the end."""
         proxy = Network([Listener("s3", self.dialled[2], self.peer[2])], {})
         try:

@@ -117,7 +117,7 @@ class Load:
             for number, (run, user) in enumerate(zip(runs, users, strict=True))
         ]
 
-    def _run(self, work: "type[Load] | object", user: LoadClient, number: int) -> None:
+    def _run(self, work: type[Load] | object, user: LoadClient, number: int) -> None:
         assert callable(work), "`_write` or `_read`"
         try:
             for turn in itertools.count():
@@ -175,7 +175,7 @@ class Load:
             return self._acknowledged[0], self._acknowledged[1]
 
     @contextlib.contextmanager
-    def running(self) -> Iterator["Load"]:
+    def running(self) -> Iterator[Load]:
         """Run the clients during the block."""
         for thread in self._threads:
             thread.start()

@@ -47,7 +47,7 @@ class Namespace:
     """
 
     def __init__(
-        self, script: str, *arguments: str | Path, network: bool = False, neighbour: "Namespace | None" = None
+        self, script: str, *arguments: str | Path, network: bool = False, neighbour: Namespace | None = None
     ) -> None:
         create = namespace_command()
         if create is None:

@@ -203,7 +203,7 @@ class SingleNode:
     def endpoint(self) -> str:
         return f"tcp://{self.address}"
 
-    def start(self) -> "SingleNode":
+    def start(self) -> SingleNode:
         self.life = Incarnation(self.life + 1)
         identity = NodeIdentity(self.cluster, self.member, self.name, StoreId(3), self.life, ())
         self.core = SingleNodeCore(identity, self.config, self.store)

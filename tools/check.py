@@ -75,7 +75,6 @@ def long_tests() -> Iterator[Part]:
 
 FULL: Final[tuple[Part, ...]] = (
     ("tests", ["pytest", "-n", "auto", "--dist", "worksteal", "-q", "--all"]),
-    ("newest Python", ["tools.newest_python"]),
     (
         "pyzmq's sockets",
         ["pytest", "-n", "auto", "--dist", "worksteal", "-q", "-m", WITH_PROCESSES, "--link-sockets=pyzmq"],

@@ -110,7 +110,7 @@ class Node:
         current, compacted = self.metric("etcd_debugging_mvcc_(?:current|compact)_revision")
         return [current, compacted]
 
-    def tidy(self, cost: "Cost") -> None:
+    def tidy(self, cost: Cost) -> None:
         """Reset the node if a request has changed it, so that each request can be replayed alone."""
         if cost.outcome or self._revisions() != self._prepared_revisions:
             self.reset()
@@ -259,7 +259,7 @@ def cost_of(node: Node, request: Request, timeout_s: float) -> Cost:
         grown = sum(map(peak_mb, node.pids)) - sum(peaks)
         if not outcome and any(node.metric(INTERNAL_ERRORS)):
             outcome = "internal error"
-    except (OSError, IndexError, psutil.NoSuchProcess):  # the status of a zombie has no memory
+    except OSError, IndexError, psutil.NoSuchProcess:  # the status of a zombie has no memory
         return Cost(sent_bytes, {}, "a process has ended")
     finally:
         waited_ms, slowest = max((probe.close(), actor) for actor, probe in probes.items())

@@ -227,8 +227,8 @@ def _run_range(console: Console, seeds: range, options: Options, jobs: int, seco
 
 
 def _drive_worker(
-    todo: "queue.SimpleQueue[int]",
-    done: "queue.SimpleQueue[Report | BaseException | None]",
+    todo: queue.SimpleQueue[int],
+    done: queue.SimpleQueue[Report | BaseException | None],
     options: Options,
     until: float,
 ) -> None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 from urllib.parse import urlsplit
 
 import typer
@@ -26,7 +26,6 @@ from actd.endpoints import ENDPOINTS_VARIABLE, default_directory, endpoints_in, 
 from actd.metrics import fetch_status
 from protocol.durations import duration_s
 
-AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 ENABLED_UNIT: Final = Path("/etc/systemd/system/multi-user.target.wants/actd.service")
 DURATION_S_MAX: Final = 365 * 86400
@@ -78,7 +77,7 @@ class Connection:
     def async_client(self) -> AsyncClient:
         return self._make(AsyncClient)
 
-    def _make(self, kind: type[AnyClient]) -> AnyClient:
+    def _make[AnyClient: (Client, AsyncClient)](self, kind: type[AnyClient]) -> AnyClient:
         try:
             return kind(self.endpoints, name="actdctl", **self.options())
         except (ValueError, ImportError) as error:

@@ -103,7 +103,7 @@ def _has_event(watch: Watch) -> bool:
     return False
 
 
-def _has_ended(child: "subprocess.Popen[bytes]", timeout_s: float) -> bool:
+def _has_ended(child: subprocess.Popen[bytes], timeout_s: float) -> bool:
     with contextlib.suppress(subprocess.TimeoutExpired):
         child.wait(timeout_s)
     return child.returncode is not None

@@ -79,7 +79,7 @@ def defrag(connection: Connection) -> None:
             try:
                 clients[member.id].status()  # a member that is down gets only the short time limit
                 clients[member.id].defragment(timeout_s=max(connection.timeout_s, WORK_S))
-            except (KeyError, Unavailable, CallTimedOut):
+            except KeyError, Unavailable, CallTimedOut:
                 missed.append(name)
             else:
                 print_line(f"defragmented {name}")

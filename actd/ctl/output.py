@@ -55,7 +55,7 @@ def json_field(name: str, data: bytes) -> dict[str, str]:
         return {f"{name}_base64": base64.b64encode(data).decode()}
 
 
-def table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> "Table":
+def table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
     """Return a table. A header that begins with `>` aligns its column to the right."""
     from rich.table import Table
     from rich.text import Text

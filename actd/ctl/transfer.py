@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import IO, Annotated, Any, Final, NamedTuple, TypeVar
+from typing import IO, Annotated, Any, Final, NamedTuple
 
 import msgpack
 import typer
@@ -38,9 +38,6 @@ class _Write(NamedTuple):
     value: bytes
     replaces: int = 0
     """The revision of the value that the plan has seen; 0: the key did not exist."""
-
-
-_Pair = TypeVar("_Pair", _Write, KeyValue)
 
 
 @dataclass
@@ -149,8 +146,8 @@ def _read(file: IO[bytes], to: bytes | None, leased: bool, plan: _Plan) -> Itera
     raise Failure("the export does not end with the number of its keys; nothing is changed", Exit.USAGE)
 
 
-def _batches(writes: Iterable[_Pair]) -> Iterator[list[_Pair]]:
-    batch: list[_Pair] = []
+def _batches[Pair: (_Write, KeyValue)](writes: Iterable[Pair]) -> Iterator[list[Pair]]:
+    batch: list[Pair] = []
     size = 0
     for write in writes:
         more = 2 * len(write.key) + len(write.value)  # a key is in the condition too

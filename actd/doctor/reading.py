@@ -84,15 +84,15 @@ class MemberReading:
         """0 if there is none."""
         return max(0, self.state.quota_bytes)
 
-    def link(self, other: "MemberReading") -> Link:
+    def link(self, other: MemberReading) -> Link:
         """Return what this member's pings show of `other`; nothing for etcd."""
         return next((each for each in self.state.links if each.member == other.id), Link(member=other.id))
 
-    def is_cut_from(self, other: "MemberReading") -> bool:
+    def is_cut_from(self, other: MemberReading) -> bool:
         """Return whether one of the two is known to get no pings of the other."""
         return max(self.link(other).silence_s or 0, other.link(self).silence_s or 0) >= SILENT_S
 
-    def hears(self, other: "MemberReading") -> bool:
+    def hears(self, other: MemberReading) -> bool:
         return other.id in self.state.active_peers and (self.link(other).silence_s or 0) < SILENT_S
 
 

@@ -5,7 +5,6 @@ protected in this way is sent only once.
 """
 
 import time
-from typing import Generic, TypeVar
 
 from actd._driver import Blocking, Driver
 from actd._streams import Reader
@@ -18,14 +17,12 @@ from actd.results import RangeResult, TxnResult, WatchEvent, printable
 from actd.txn import Condition, Operation, TxnParts
 from actd.watch import Filter, WatchQueue
 
-AnyClient = TypeVar("AnyClient", bound=Client | AsyncClient)
-
 
 class NotHeld(ActdError):
     """The lock or the place in the queue was lost, or never held."""
 
 
-class Recipe(Generic[AnyClient]):
+class Recipe[AnyClient: Client | AsyncClient]:
     """Base class of the recipes."""
 
     def __init__(self, client: AnyClient, name: Key = b"") -> None:

@@ -5,17 +5,16 @@ hold a semaphore. The fencing token is the create revision of the holder's key, 
 """
 
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, Final, Generic, cast
+from typing import Any, Final, cast
 
 from actd import calls
-from actd._base_client import AnyLease
 from actd._driver import AsyncResource, BlockingResource, Driver, Resource, outcome, run, shared
 from actd.aio import AsyncClient
 from actd.calls import Key, as_bytes, as_int, as_ttl, prefix_end
 from actd.client import Client
 from actd.errors import ActdError, CallTimedOut, Compacted
 from actd.leases import AsyncLease, Lease, LeaseLost
-from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, read, repeatable_txn
+from actd.recipes._recipe import NotHeld, Recipe, Waiter, read, repeatable_txn
 from actd.results import KeyValue, RangeResult
 from actd.txn import Condition, Delete, Get, Put, create_revision, mod_revision
 
@@ -73,7 +72,7 @@ class LockQueue:
             await waiter.event(key, end, found.revision + 1, "put")
 
 
-class _Holder(Recipe[AnyClient], Generic[AnyClient, AnyLease]):
+class _Holder[AnyClient: Client | AsyncClient, AnyLease: Lease | AsyncLease](Recipe[AnyClient]):
     """Holds one of the first `_places` places of a queue, with a lease of its own."""
 
     _places = 1
@@ -167,7 +166,7 @@ class _Holder(Recipe[AnyClient], Generic[AnyClient, AnyLease]):
             await lease._exit()
 
 
-class _Lock(_Holder[AnyClient, AnyLease], Resource):
+class _Lock[AnyClient: Client | AsyncClient, AnyLease: Lease | AsyncLease](_Holder[AnyClient, AnyLease], Resource):
     """A lock of either kind of client."""
 
     @shared
@@ -200,7 +199,7 @@ class AsyncLock(_Lock[AsyncClient, AsyncLease], AsyncResource):
     """`Lock` for asyncio."""
 
 
-class _Semaphore(_Lock[AnyClient, AnyLease]):
+class _Semaphore[AnyClient: Client | AsyncClient, AnyLease: Lease | AsyncLease](_Lock[AnyClient, AnyLease]):
     """A semaphore of either kind of client."""
 
     def __init__(self, client: AnyClient, name: Key, limit: int, *, ttl_s: int = DEFAULT_TTL_S) -> None:
@@ -218,7 +217,7 @@ class AsyncSemaphore(_Semaphore[AsyncClient, AsyncLease], AsyncLock):
     """`Semaphore` for asyncio."""
 
 
-class _Election(_Holder[AnyClient, AnyLease], Resource):
+class _Election[AnyClient: Client | AsyncClient, AnyLease: Lease | AsyncLease](_Holder[AnyClient, AnyLease], Resource):
     """An election of either kind of client."""
 
     def __init__(self, client: AnyClient, name: Key, value: Key = b"", *, ttl_s: int = DEFAULT_TTL_S) -> None:

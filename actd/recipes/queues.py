@@ -18,13 +18,13 @@ from actd.calls import Key, LeaseLike, as_int, as_ttl, prefix_end
 from actd.client import Client
 from actd.errors import ActdError, CallTimedOut, Unavailable
 from actd.leases import BaseLease
-from actd.recipes._recipe import AnyClient, NotHeld, Recipe, Waiter, read, repeatable_txn
+from actd.recipes._recipe import NotHeld, Recipe, Waiter, read, repeatable_txn
 from actd.recipes.locks import DEFAULT_TTL_S, LockQueue
 from actd.results import KeyValue, RangeResult, TxnResult
 from actd.txn import Condition, Delete, Get, Operation, Put, TxnParts, create_revision, mod_revision
 
 
-class _Barrier(Recipe[AnyClient]):
+class _Barrier[AnyClient: Client | AsyncClient](Recipe[AnyClient]):
     """A barrier is closed while its key exists."""
 
     def __init__(self, client: AnyClient, name: Key) -> None:
@@ -62,7 +62,7 @@ class AsyncBarrier(_Barrier[AsyncClient], Asyncio):
     """`Barrier` for asyncio."""
 
 
-class _DoubleBarrier(Recipe[AnyClient]):
+class _DoubleBarrier[AnyClient: Client | AsyncClient](Recipe[AnyClient]):
     """One client's part in a round of `count` clients. The object can be reused for later rounds.
 
     The key `name/ready` contains the create revision of the last client of the latest complete round. Later clients
@@ -173,7 +173,7 @@ def _not_empty(error: Unavailable) -> Unavailable:
     return Unavailable(str(error), code=error.code, outcome_unknown=True)
 
 
-class _Queue(Recipe[AnyClient]):
+class _Queue[AnyClient: Client | AsyncClient](Recipe[AnyClient]):
     """The key of an element is `name/priority/unique`, with the priority in four hexadecimal digits.
 
     That of its claim is `name/~/priority/unique`, and has the consumer's lease. Its value ends with the element's

@@ -6,7 +6,7 @@ Invariant: an attempt is committed only if no key that it read has changed since
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 from actd import calls
 from actd._driver import Asyncio, Blocking, run, shared
@@ -14,17 +14,15 @@ from actd.aio import AsyncClient
 from actd.calls import Key, as_bytes
 from actd.client import Client
 from actd.errors import ActdError
-from actd.recipes._recipe import AnyClient, Recipe
+from actd.recipes._recipe import Recipe
 from actd.results import KeyValue
 from actd.txn import Delete, Operation, Put, TxnParts, mod_revision
 
-T = TypeVar("T")
-AnyMemory = TypeVar("AnyMemory", bound="_Memory[Any]")
 Isolation = Literal["serializable_snapshot", "serializable"]
 """`serializable`: keys that were read must be unchanged at the commit. `serializable_snapshot`: written keys too."""
 
 
-class _Memory(Recipe[AnyClient]):
+class _Memory[AnyClient: Client | AsyncClient](Recipe[AnyClient]):
     """The reads and writes of one run of the user's function."""
 
     def __init__(self, client: AnyClient, isolation: Isolation) -> None:
@@ -87,7 +85,7 @@ class _Stopped(Exception):
     """Carries a `StopIteration` of the user's function, which a coroutine would turn into a `RuntimeError`."""
 
 
-async def _transact(
+async def _transact[AnyMemory: "_Memory[Any]", T](
     make_memory: Callable[[], AnyMemory], function: Callable[[AnyMemory], Awaitable[T]], attempts_max: int
 ) -> T:
     for _ in range(attempts_max):
@@ -98,7 +96,7 @@ async def _transact(
     raise ActdError(f"all {attempts_max} attempts had conflicts with other clients", retryable=True)
 
 
-def transact(
+def transact[T](
     client: Client,
     function: Callable[[Memory], T],
     *,
@@ -127,7 +125,7 @@ def transact(
     raise error
 
 
-async def transact_async(
+async def transact_async[T](
     client: AsyncClient,
     function: Callable[[AsyncMemory], Awaitable[T]],
     *,

@@ -266,7 +266,7 @@ class ApplierActor:
         self._throttle.tasks.append(task)
         self._bulk_work.append((has_work, task))
 
-    def _add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+    def _add_handlers(self, handlers: Handlers[[], list[Effect]]) -> None:
         handlers.add(ServeReads, self._on_serve_reads)
         handlers.add(EntriesDelayed, self._throttle.on_delayed)
         handlers.add(AwaitEntry, self._on_await_entry)

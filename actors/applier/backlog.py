@@ -58,7 +58,7 @@ class Backlog:
         self._scheduler = scheduler
         self._shares: dict[MemberId, Share] = {}
 
-    def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+    def add_handlers(self, handlers: Handlers[[], list[Effect]]) -> None:
         handlers.add(ReadBacklog, self._on_read)
         handlers.add(DropBacklog, lambda _message: self._drop())
 

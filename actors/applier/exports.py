@@ -31,7 +31,7 @@ class SnapshotExports:
         self._is_spawned = False
         self._has_started = False
 
-    def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+    def add_handlers(self, handlers: Handlers[[], list[Effect]]) -> None:
         handlers.add(ExportSnapshot, self._on_export)
         handlers.add(ContinueExport, lambda message: [Send(HELPER, message)])
         handlers.add(DropExport, lambda message: self._drop([message.name]))

@@ -134,7 +134,7 @@ class Checkpoints:
         self._disk = disk
         self._store = store
 
-    def add_handlers(self, handlers: "Handlers[[], list[Effect]]") -> None:
+    def add_handlers(self, handlers: Handlers[[], list[Effect]]) -> None:
         handlers.add(FlushStore, self._on_flush)
         handlers.add(BuildSnapshot, lambda message: self.begin(message.name))
         handlers.add(DropSnapshot, lambda message: self.delete(message.name))

@@ -85,7 +85,7 @@ class Predecessor:
         self._disk = disk
         self._open_for_reading = open_for_reading
         self._unix_ms = unix_ms
-        self._slices: Generator[list[Effect], None, None] | None = None
+        self._slices: Generator[list[Effect]] | None = None
         self._is_only_witness = False
         self._verify: Callable[[], list[Effect]] | None = None
         self._awaited: LogPosition | None = None
@@ -179,11 +179,11 @@ class Predecessor:
         self._slices, verify, self._verify = None, self._verify, None
         return self.confirm(store, verify) if verify else []
 
-    def _compare_all(self, folders: list[str], copy: Engine) -> Generator[list[Effect], None, None]:
+    def _compare_all(self, folders: list[str], copy: Engine) -> Generator[list[Effect]]:
         for folder in folders:
             yield from self._compare(folder, copy)
 
-    def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect], None, None]:
+    def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect]]:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
         what = failure = ""
         is_finding = is_marked and not (mark and mark.after)  # with all its data
@@ -221,7 +221,7 @@ class Predecessor:
         """The old log has ended before this directory was bound, so a copy that is that far must have its commits."""
         try:
             logged = TypeAdapter(LogPosition).validate_json(read_file(self._disk, f"{folder}/{LOGGED_FILE}") or b"")
-        except (ValueError, DiskFailed):
+        except ValueError, DiskFailed:
             return ""
         self._awaits_binding = logged.index > 0
         yield []

@@ -54,7 +54,7 @@ class Scrub:
         self._count = 0
         self._is_awaited = self._has_been_full = False
         self._name = ""
-        self._slices: Generator[None, None, None] | None = None
+        self._slices: Generator[None] | None = None
         self._now = Millis(0)
         checkpoints.on_scrub_checkpoint = self._on_checkpoint
 
@@ -122,7 +122,7 @@ class Scrub:
         self._plan(now, wait_ms)
         return [log, *effects]
 
-    def _read(self, path: str) -> Generator[None, None, None]:
+    def _read(self, path: str) -> Generator[None]:
         """Before a recovery the tables must fit each other too, because the others give up their stores for this."""
         if excess_bytes := (yield from scrub_slices(self._open_checkpoint, path)):
             self.on_wrong_size(excess_bytes)

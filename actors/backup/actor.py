@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from actors.backup.beats import PAUSE_MS, Beats
 from actors.backup.clock import Clock
 from actors.backup.space import Space
-from actors.backup.tasks import Result, Task, Tasks, call, step_by_step
+from actors.backup.tasks import Task, Tasks, call, step_by_step
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
@@ -931,7 +931,7 @@ class BackupActor:
             or history.log_bytes_after(copy) >= max(history.copy_bytes(copy), pace.copy_bytes_min)
         )
 
-    def _replay(self, method: Callable[..., Result], *arguments: object) -> Result:
+    def _replay[Result](self, method: Callable[..., Result], *arguments: object) -> Result:
         """Call a method of `Replay` for this generation, in a directory that is deleted afterwards."""
         self._archive.read_key(self._config.identity_file)
         replay = Replay(self._archive, self._disk, self._open_engine)

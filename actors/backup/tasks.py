@@ -6,7 +6,7 @@ thread.
 
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from protocol.errors import NodeError
@@ -14,8 +14,7 @@ from protocol.message import Message
 from protocol.messages.raft_backup import BackupJobEnded
 from protocol.types import Millis
 
-Result = TypeVar("Result")
-Task = Generator[int | Message | Callable[[], Any], Any, Result]
+type Task[Result] = Generator[int | Message | Callable[[], Any], Any, Result]
 """Yields a pause in milliseconds, a request to raft or a blocking call, and gets the answer or the result."""
 
 
@@ -71,7 +70,7 @@ class Tasks:
     def on_job_ended(self, ended: BackupJobEnded) -> None:
         self.resume(ended.task, *self._outcomes.pop(ended.task))
 
-    def attempt(self, what: str, task: Task[Result]) -> Task[Result | None]:
+    def attempt[Result](self, what: str, task: Task[Result]) -> Task[Result | None]:
         """Return the result of a task, or None after a failure, which is reported until `what` succeeds."""
         try:
             result = yield from task
@@ -99,7 +98,7 @@ class Tasks:
         return effects
 
 
-def call(job: Callable[[], Result]) -> Task[Result]:
+def call[Result](job: Callable[[], Result]) -> Task[Result]:
     return cast("Result", (yield job))
 
 

@@ -47,7 +47,7 @@ class LocalClient:
                         yield response
                         if code is not None:
                             return
-        except (ConnectionError, FileNotFoundError):
+        except ConnectionError, FileNotFoundError:
             pass
         raise NodeUnreachable(f"{self.data_dir}: no node runs on this directory; start it, and leave it running")
 

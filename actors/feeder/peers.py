@@ -20,7 +20,7 @@ SILENCE_S: Final = 5.0
 PROBE_S: Final = 0.5
 
 
-def tls_context(files: TlsFiles, side: "ssl._SSLMethod") -> ssl.SSLContext:
+def tls_context(files: TlsFiles, side: ssl._SSLMethod) -> ssl.SSLContext:
     """Read the files anew, because they can be renewed. Without a CA nothing is verified, as with --peer-auto-tls."""
     context = ssl.SSLContext(side)
     context.check_hostname &= bool(files.ca)
@@ -115,7 +115,7 @@ def is_open(url: str) -> bool | None:
         if errors.subgroup(ConnectionResetError):  # it is being closed
             return True
         return False if errors.subgroup(ConnectionRefusedError) and not errors.subgroup(TimeoutError) else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return True
 

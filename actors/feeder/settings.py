@@ -45,7 +45,7 @@ class FeederSettings(Document):
     def sources(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys([*(self.endpoints or [self.url]), *self.earlier]))
 
-    def succeeding(self, known: "FeederSettings | None") -> Self:
+    def succeeding(self, known: FeederSettings | None) -> Self:
         return self.model_copy(update={"earlier": known.sources if known else ()})
 
     def write(self, data_dir: Path, name: str = FEEDER_SETTINGS) -> None:

@@ -304,7 +304,7 @@ class PushSocket:
                 self.answer = answers[-1]
         except BlockingIOError:
             return
-        except (OSError, PeerFault):
+        except OSError, PeerFault:
             data = b""
         if not data:
             self._on_connection_lost()
@@ -424,7 +424,7 @@ class PushSocket:
         name = f"dial {self._address}"
         threading.Thread(target=self._connect, args=(self._dial, after_loss), name=name, daemon=True).start()
 
-    def _connect(self, dial: "_Dial", pause_first: bool) -> None:
+    def _connect(self, dial: _Dial, pause_first: bool) -> None:
         """Connect, in a thread: retry until there is a connection or `dial` is cancelled.
 
         After a lost connection the thread pauses first: a proxy accepts connections that it cannot forward, and a
@@ -456,7 +456,7 @@ class PushSocket:
                 self._sockets.hand_over(connection, partial(self._on_dialled, dial, address))
                 return
 
-    def _on_dialled(self, dial: "_Dial", address: str, connection: Connection) -> None:
+    def _on_dialled(self, dial: _Dial, address: str, connection: Connection) -> None:
         if dial.cancelled.is_set():
             connection.close()
         else:

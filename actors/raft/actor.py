@@ -238,7 +238,7 @@ class RaftActor(ActorEffects):
         self._handlers: Handlers[[Raft, Millis], None] = Handlers()
         self._add_handlers(self._handlers)
 
-    def _add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+    def _add_handlers(self, handlers: Handlers[[Raft, Millis], None]) -> None:
         handlers.add(raft_wal.EntriesPersisted, self._on_persisted)
         handlers.add(raft_applier.EntriesApplied, self._on_applied)
         handlers.add(raft_applier.EntriesDelayed, self._on_delayed)

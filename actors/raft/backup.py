@@ -112,7 +112,7 @@ class BackupFeed:
         self._hook = actor.hook("backup", self._end_turn)
         """Planned from the first point on."""
 
-    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+    def add_handlers(self, handlers: Handlers[[Raft, Millis], None]) -> None:
         handlers.add(PointApplied, self._on_point)
         handlers.add(ReadLog, self._on_read)
         handlers.add(BeginGeneration, lambda message, core, _now: membership.begin_generation(core, message.generation))

@@ -14,7 +14,7 @@ Invariant: a kind without a `Route` reaches no handler, even if its base class h
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import Divergence, halt_for_loss
@@ -37,8 +37,6 @@ from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.versions import OLDEST
 from raft.core import Raft
 from raft.roles import Cause
-
-Kind = TypeVar("Kind", bound=Message)
 
 
 class Route:
@@ -109,7 +107,7 @@ class PeerGate:
         self._add(Trust.FOR_OPERATOR, self._on_chosen, peer.TimelineChosen)
 
     def add_handlers(
-        self, handlers: "Handlers[[Raft, Millis], None]", members: MembershipRequests, repairs: Repairs
+        self, handlers: Handlers[[Raft, Millis], None], members: MembershipRequests, repairs: Repairs
     ) -> None:
         """Register the kinds of `Trust.ANYONE`. They name no sender, so they arrive as those of this node do."""
 
@@ -126,13 +124,13 @@ class PeerGate:
         self._add_anonymous(handlers, on_repair_request, peer.RepairRequest)
         self._add_anonymous(handlers, on_report, peer.TimelineReport)
 
-    def _add_anonymous(
-        self, handlers: "Handlers[[Raft, Millis], None]", handle: Callable[[Kind, Raft, Millis], None], kind: type[Kind]
+    def _add_anonymous[Kind: Message](
+        self, handlers: Handlers[[Raft, Millis], None], handle: Callable[[Kind, Raft, Millis], None], kind: type[Kind]
     ) -> None:
         handlers.add(kind, handle)
         self._add(Trust.ANYONE, _refuse_kind, kind)  # it is a fault in a packet that does name a sender
 
-    def _add(
+    def _add[Kind: Message](
         self,
         trust: Trust,
         handle: Callable[[Kind, Source, Raft, Millis], None],

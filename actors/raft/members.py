@@ -50,7 +50,7 @@ class MembershipRequests:
         self._join_answered_at: dict[MemberId, Millis] = {}
         self._log_refusal_at: dict[MemberId, Millis] = {}
 
-    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+    def add_handlers(self, handlers: Handlers[[Raft, Millis], None]) -> None:
         handlers.add(gateway_raft.ChangeMembers, self._on_change)
         handlers.add(gateway_raft.ListMembers, self._on_list)
 

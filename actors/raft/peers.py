@@ -667,7 +667,7 @@ def _check_change(message: peer.ForwardMemberChange, sender: MemberId) -> None:
         raise PeerFault(f"{sender:x} requests a member without an id, or with too long a name")
 
 
-CHECKS: Final["Handlers[[MemberId], None]"] = Handlers()
+CHECKS: Final[Handlers[[MemberId], None]] = Handlers()
 """A check gets the message and its sender, and raises `PeerFault` for a malformed request."""
 CHECKS.add(peer.ForwardProposal, _check_proposal)
 CHECKS.add(peer.ForwardSlowProposal, _check_proposal)

@@ -58,7 +58,7 @@ class Recovery:
         self._later: tuple[tuple[str, ...], Millis] = (), Millis(0)
         """The URLs of a member that this log lacks and that has a later one, and until when it counts as running."""
 
-    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+    def add_handlers(self, handlers: Handlers[[Raft, Millis], None]) -> None:
         handlers.add(recovery.SurveyMembers, self._on_survey)
         handlers.add(recovery.UseAddresses, self._on_use_addresses)
         handlers.add(recovery.RecoverCluster, self._on_recover)

@@ -133,7 +133,7 @@ class SnapshotScheduler:
         assert self._retry_timer.due == min(self._retry_at.values(), default=None), "each retry delay ends"
         assert self._repair.damage is None or self._repair_timer.due is not None, "a repair goes on"
 
-    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+    def add_handlers(self, handlers: Handlers[[Raft, Millis], None]) -> None:
         handlers.add(raft_applier.StoreFlushed, self._on_flushed)
         handlers.add(raft_wal.LogCut, self._on_log_cut)
         handlers.add(raft_wal.LogDamaged, self._on_log_damaged)

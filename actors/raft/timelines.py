@@ -143,7 +143,7 @@ class Timelines:
         """For so long the others can still try the address that it has left, so what reaches it shows nothing.
         Also for `STALE_MS`."""
 
-    def add_handlers(self, handlers: "Handlers[[Raft, Millis], None]") -> None:
+    def add_handlers(self, handlers: Handlers[[Raft, Millis], None]) -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
         handlers.add(
             lifecycle.EtcdCalled, lambda call, core, _now: self.on_unreported(core, call.member, is_sure=False)

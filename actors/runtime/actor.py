@@ -76,7 +76,7 @@ class Actor(Protocol):
         """Return the first effects. Called once, before any message."""
         ...
 
-    def handle(self, message: Message, source: "Source", now: Millis) -> list[Effect]:
+    def handle(self, message: Message, source: Source, now: Millis) -> list[Effect]:
         """Return the effects of one message. `now` never decreases."""
         ...
 

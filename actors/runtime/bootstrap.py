@@ -73,7 +73,7 @@ class JoinedCluster:
         self.member = member
 
     @classmethod
-    def from_reply(cls, header: PeerHeader, members: Sequence[MemberView]) -> "JoinedCluster":
+    def from_reply(cls, header: PeerHeader, members: Sequence[MemberView]) -> JoinedCluster:
         """Return the content of an answer. The joining node itself is a learner until its log promotes it."""
         initial_members = tuple(
             InitialMember(
@@ -92,7 +92,7 @@ class JoinedCluster:
         return json.dumps([self.founding.cluster, self.member, self.timeline, self.founding.initial_members]).encode()
 
     @classmethod
-    def unpack(cls, data: bytes) -> "JoinedCluster":
+    def unpack(cls, data: bytes) -> JoinedCluster:
         cluster, member, timeline, initial_members = json.loads(data)
         members = tuple(
             InitialMember(MemberId(each), name, tuple(peers), tuple(clients), is_learner, auto_promote)
@@ -184,7 +184,7 @@ def parse_join_reply(packet: bytes) -> JoinedCluster | None:
             assert isinstance(description, peer.ClusterDescription), "other kinds are not decoded"
             _raise_refusal(description)
             return JoinedCluster.from_reply(header, description.members)
-    except (PeerFault, ValueError):
+    except PeerFault, ValueError:
         return None
     return None
 
@@ -268,7 +268,7 @@ class Inquiry:
             for body in unpack_packet(packet, PEER_HEADER_BYTES) if header.version == PEER_WIRE_VERSION else ():
                 with suppress(PeerFault):
                     self._on_message(header, codec.decode(body, {"ClusterDescription", *peer.JOINING_NODE_KINDS}))
-        except (PeerFault, ValueError):
+        except PeerFault, ValueError:
             return
 
     def on_fault(self, reason: str) -> None:

@@ -1,17 +1,13 @@
 """The table in which an actor finds the handler of a message."""
 
 from collections.abc import Callable
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from protocol.errors import InvariantViolation
 from protocol.message import Message
 
-Kind = TypeVar("Kind", bound=Message)
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
-
-class Handlers(Generic[Arguments, Result]):
+class Handlers[**Arguments, Result]:
     """One handler for each class of messages. mypy checks that it accepts that class.
 
     A handler of `Handlers[[Millis], None]` is called as `handlers.of(message)(message, now)` and returns None.
@@ -20,7 +16,7 @@ class Handlers(Generic[Arguments, Result]):
     def __init__(self) -> None:
         self._by_class: dict[type[Message], Callable[Concatenate[Any, Arguments], Result]] = {}
 
-    def add(self, kind: type[Kind], handler: Callable[Concatenate[Kind, Arguments], Result]) -> None:
+    def add[Kind: Message](self, kind: type[Kind], handler: Callable[Concatenate[Kind, Arguments], Result]) -> None:
         """Let `handler` get the messages of exactly this class, not those of its subclasses."""
         assert kind not in self._by_class, f"{kind.kind} has two handlers"
         self._by_class[kind] = handler

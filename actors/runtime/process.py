@@ -83,19 +83,19 @@ class ProcessContext:
         self,
         observe_sync: Callable[[float], None] | None = None,
         observe_write: Callable[[float], None] | None = None,
-    ) -> "PosixDisk":
+    ) -> PosixDisk:
         """Return the disk of the data directory. The observers receive the seconds that each sync and write takes."""
         from storage.engine.disk import PosixDisk
 
         return PosixDisk(LOCKED_DIR, observe_sync, observe_write)
 
-    def open_store(self, path: str) -> "RocksEngine":
+    def open_store(self, path: str) -> RocksEngine:
         """Return the applier's engine in the directory `path` of the data directory."""
         from storage.engine.rocksdb import RocksEngine
 
         return RocksEngine(LOCKED_DIR, path, self.config.storage)
 
-    def open_checkpoint(self, path: str, *, direct: bool = False) -> "RocksEngine":
+    def open_checkpoint(self, path: str, *, direct: bool = False) -> RocksEngine:
         """Return the checkpoint in the directory `path` of the data directory, for reading."""
         from storage.engine.rocksdb import RocksEngine
 
@@ -104,7 +104,7 @@ class ProcessContext:
         engine.on_progress = self.supervisor_link.progress.step  # a scan skips compacted rows without a turn
         return engine
 
-    def open_links(self, sockets: SocketPoller, context: "zmq.Context[zmq.Socket[bytes]]", actor: str) -> LocalLinks:
+    def open_links(self, sockets: SocketPoller, context: zmq.Context[zmq.Socket[bytes]], actor: str) -> LocalLinks:
         """Return the links of this process's actor, connected to the node's other actors."""
         with_pyzmq = self.config.links.sockets == "pyzmq"
         incarnation = self.identity.incarnation

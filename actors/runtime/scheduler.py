@@ -85,7 +85,7 @@ class Scheduler:
         """Run no further step in this turn, because other work has taken its time."""
         self._spent_s = TURN_S
 
-    def _earliest(self, now_s: float) -> "Task":
+    def _earliest(self, now_s: float) -> Task:
         earliest = self.tasks[0]
         for task in self.tasks:
             if now_s >= task.starves_at_s or task.virtual_s < self.virtual_s:

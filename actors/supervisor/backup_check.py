@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
 import structlog
@@ -24,7 +24,6 @@ from raft.configuration import Configuration
 if TYPE_CHECKING:
     from backup.bucket import Bucket
 
-Result = TypeVar("Result")
 
 ANSWER_TIMEOUT_S: Final = 5.0
 READ_TIMEOUT_S: Final = 120.0
@@ -92,7 +91,7 @@ def _is_yet_to_be_made(url: str, data_dir: Path) -> bool:
     return False
 
 
-def _read(config: BackupConfig, read: Callable[["Bucket"], Result], limit_s: float | None) -> Result:
+def _read[Result](config: BackupConfig, read: Callable[[Bucket], Result], limit_s: float | None) -> Result:
     """Return what `read` finds, or raise `TimeoutError`; with a limit soon, if the bucket does not answer at all."""
     from backup.names import FORMAT_DIR
 
@@ -102,7 +101,7 @@ def _read(config: BackupConfig, read: Callable[["Bucket"], Result], limit_s: flo
     return thread.submit(lambda: read(_open(config))).result(limit_s)
 
 
-def _open(config: BackupConfig) -> "Bucket":
+def _open(config: BackupConfig) -> Bucket:
     from backup.archive import read_identities
     from backup.bucket import open_bucket, stale_listing
     from backup.catalog import ArchiveError
@@ -152,7 +151,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     if successor is None:
         return ""
 
-    def is_led(bucket: "Bucket") -> bool:
+    def is_led(bucket: Bucket) -> bool:
         return has_leader(Archive(bucket, threads=THREADS), own, time.sleep)
 
     with suppress(NodeError, OSError):

@@ -133,7 +133,7 @@ class ControlSocket:
             self._greet(self._listener.accept()[0])
         try:
             return [each for each in self._command.receive() if isinstance(each, REQUESTS)] if self._command else []
-        except (SupervisorGone, PeerFault):
+        except SupervisorGone, PeerFault:
             self._disconnect()
             return []
 

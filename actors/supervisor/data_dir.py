@@ -313,7 +313,7 @@ def has_identity(data_dir: Path) -> bool:
     """Return whether a directory says who its member is. If not, the initial flags must name the others."""
     try:
         return "store" in json.loads((data_dir / IDENTITY_FILE).read_bytes())
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False
 
 

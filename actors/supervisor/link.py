@@ -72,7 +72,7 @@ class SupervisorLink:
         end.setblocking(False)
 
     @staticmethod
-    def pair() -> tuple["SupervisorLink", "SupervisorLink"]:
+    def pair() -> tuple[SupervisorLink, SupervisorLink]:
         left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         progress = Progress()
         return SupervisorLink(left, progress), SupervisorLink(right, progress)
@@ -87,7 +87,7 @@ class SupervisorLink:
             return False
         try:
             self._end.send(packet)
-        except (BlockingIOError, BrokenPipeError, ConnectionResetError):
+        except BlockingIOError, BrokenPipeError, ConnectionResetError:
             return False
         return True
 

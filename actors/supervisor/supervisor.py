@@ -386,7 +386,7 @@ class Supervisor:
                     raise
                 self._log.warning("restore_waits", reason=in_backup, may_have_data=unanswered)
                 return b"again"
-            except (ClusterStarted, Damaged):
+            except ClusterStarted, Damaged:
                 directory.check_locked()
                 write_timeline(directory.path, NO_TIMELINE)
                 raise

@@ -46,7 +46,7 @@ def activity_of(pid: int) -> Activity:
             states.add(fields[_STATE])
             if thread.name == str(pid):
                 cpu_s = (int(fields[_USER_TICKS]) + int(fields[_SYSTEM_TICKS])) / TICKS_PER_S
-    except (OSError, IndexError):  # a thread has ended, or all have
+    except OSError, IndexError:  # a thread has ended, or all have
         pass
     return Activity(cpu_s, "".join(sorted(states)))
 

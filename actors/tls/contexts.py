@@ -24,7 +24,7 @@ from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import structlog
 
@@ -35,7 +35,6 @@ from protocol.certificate import load_certificate
 from protocol.errors import ConfigError
 
 RELOAD_RETRY_S: Final = 1.0
-Loaded = TypeVar("Loaded")
 _PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
 
 FileVersions = tuple[tuple[int, int, int, int] | None, ...]
@@ -133,14 +132,14 @@ def _read_revocation_lists(path: str) -> RevocationLists:
     content = Path(path).read_bytes()
     try:
         lists = [*map(x509.load_pem_x509_crl, _PEM_LIST.findall(content))] or [x509.load_der_x509_crl(content)]
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValueError("the file contains no revocation list") from None
     dates = [each.next_update_utc.timestamp() for each in lists if each.next_update_utc]
     serials = frozenset(entry.serial_number for each in lists for entry in each)
     return RevocationLists(serials, min(dates, default=math.inf))
 
 
-def _load_file(key: str, path: str, load: Callable[[str], Loaded]) -> Loaded:
+def _load_file[Loaded](key: str, path: str, load: Callable[[str], Loaded]) -> Loaded:
     try:
         return load(path)
     except (OSError, ValueError) as error:
@@ -155,7 +154,7 @@ def _describe_error(error: OSError | ValueError) -> str:
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)
 
 
-class Reloaded(Generic[Loaded]):
+class Reloaded[Loaded]:
     """Something, such as a TLS context, that is replaced when a file changes or a CA ends. Threads can share it.
 
     Args:

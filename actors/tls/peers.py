@@ -92,7 +92,7 @@ class TlsSocket:
         connection: socket.socket,
         context: ssl.SSLContext,
         host: str | None,
-        on_error: Callable[["TlsSocket", ssl.SSLError], None],
+        on_error: Callable[[TlsSocket, ssl.SSLError], None],
     ) -> None:
         connection.setblocking(False)
         self._connection = connection
@@ -160,7 +160,7 @@ class TlsSocket:
         is_unknown |= getattr(error, "verify_code", 0) in UNKNOWN_ISSUER_CODES
         return is_unknown and self._ssl.selected_alpn_protocol() == MEMBER_PROTOCOL
 
-    def register(self, trusted: "TrustedConnections[TlsSocket]") -> None:
+    def register(self, trusted: TrustedConnections[TlsSocket]) -> None:
         """Be in `trusted` until `close`. Raise `CertificateRefused` if the CA was removed during the handshake."""
         self._trusted = trusted
         if not trusted.add(self, self._ssl):
@@ -316,7 +316,7 @@ class HandshakeThread:
     def _accept(self) -> None:
         try:
             connection, address = self._listener.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return  # the connection was closed already
         except OSError:
             # No free descriptor. The connection stays in the queue, so the listener is ready again immediately.

@@ -55,7 +55,7 @@ class TlsListener(Protocol):
 
     def protocol_after_handshake(self, common_name: str) -> asyncio.Protocol: ...
 
-    def plan_handshake(self, connection: "TlsConnection") -> None:
+    def plan_handshake(self, connection: TlsConnection) -> None:
         """Have `continue_handshake` called, unless the connection is removed before."""
         ...
 
@@ -80,7 +80,7 @@ class Handshakes:
         self.trusted: TrustedConnections[TlsConnection] = TrustedConnections(tls.context)
         self._is_checking = False
 
-    def finish(self, connection: "TlsConnection", handshake: ssl.SSLObject) -> str:
+    def finish(self, connection: TlsConnection, handshake: ssl.SSLObject) -> str:
         """Return the user of a connection that OpenSSL has accepted. Raise as `ServerTls.identify`."""
         name = self.tls.identify(handshake.getpeercert())
         if self.tls.config.trusted_ca_file:

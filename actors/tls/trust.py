@@ -15,12 +15,11 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 TRUST_CHECK_S: Final = 1.0
 """The interval at which a process with open connections looks for a removed CA."""
 
-Connection = TypeVar("Connection")
 Cas = frozenset[bytes]
 """Certificates in DER."""
 _END: Final = re.compile(rb"(?ms)^# The next CA is trusted until Unix time (\d{1,12}\.\d+)$.*?END CERTIFICATE-----\n?")
@@ -69,7 +68,7 @@ def is_issued_by(certificate: bytes, cas: Cas) -> bool:
     return False
 
 
-class TrustedConnections(Generic[Connection]):
+class TrustedConnections[Connection]:
     """The open connections that have shown a certificate. Threads can share it.
 
     Args:

@@ -97,7 +97,7 @@ class Switch:
             if differs := self._etcd.compare_auth_status(self._node):
                 raise NodeError(f"there is no switch: {differs}; if that lasts, {COPY_ANEW}")
             self._node.note(compared=revision)
-        except (Exception, KeyboardInterrupt):
+        except Exception, KeyboardInterrupt:
             if not is_fenced(before):  # so no end of following can be on its way
                 self._try(lambda: self._lift(learner))
                 with suppress(NodeError):
@@ -123,7 +123,7 @@ class Switch:
             until = self.now() + wait_s
             while not self._await_witness(gone, until, force=force):
                 self._say("etcd answers again.")
-        except (Exception, KeyboardInterrupt):
+        except Exception, KeyboardInterrupt:
             self._try(self.undo)
             raise
         until = self.now() + RETRY_S

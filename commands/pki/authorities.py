@@ -64,7 +64,7 @@ class Authority(BaseModel):
     """The Unix time from which older authorities are not trusted; None until all members have this one."""
 
     @classmethod
-    def make(cls, side: Side, predecessor: "Authority | None" = None) -> Self:
+    def make(cls, side: Side, predecessor: Authority | None = None) -> Self:
         # Only a rotation ends it. A certificate from a wrong clock is renewed, but nothing could renew its CA.
         pair = make_ca(f"actd {side} {secrets.token_hex(4)}", None, path_length=None)
         cross = cross_sign(predecessor.pair, pair).public_bytes(Encoding.PEM) if predecessor else b""
@@ -236,7 +236,7 @@ class Authorities(BaseModel):
                 crosses.append(cross.public_bytes(Encoding.PEM))
         return certificate.public_bytes(Encoding.PEM) + b"".join(crosses)
 
-    def merge(self, other: "Authorities", sender: Caller | None = None) -> None:
+    def merge(self, other: Authorities, sender: Caller | None = None) -> None:
         """Add `other`. If `sender` may not do that, raise `ConfigError`; this object is then to be dropped."""
         if sender is not None:
             self.check_caller(sender)

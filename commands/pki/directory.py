@@ -185,7 +185,7 @@ class _Holder(NamedTuple):
         signer = load_pem_x509_certificate(authorities.signer(self.side).certificate)
         try:
             pem = _read(self.path)
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             return True
         with suppress(Exception):  # its parts are parsed when they are used, and fail with many types
             old = load_pem_x509_certificate(pem)
@@ -567,7 +567,7 @@ class NodeDirectory:
             self.authorities()
         except AuthoritiesRolledBack:
             raise
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             pass  # the keeper reports that
 
     def replace_authorities(self, authorities: Authorities) -> None:

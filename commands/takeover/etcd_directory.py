@@ -56,7 +56,7 @@ class EtcdMember(NamedTuple):
     """The position of the newest `.snap` file."""
     voters: tuple[frozenset[MemberId], ...]
     """The voters at the commit index, and after each later member change."""
-    log_end: "LogEnd"
+    log_end: LogEnd
 
     @property
     def is_restored(self) -> bool:

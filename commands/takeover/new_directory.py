@@ -111,7 +111,7 @@ def _is_current(source: EtcdDirectory, log_end_file: Path) -> bool:
     try:
         known = LogEnd(**json.loads(log_end_file.read_text()))
         return log_end(source, known.offset) == known
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False
 
 

@@ -191,7 +191,7 @@ def read_config_file(path: str, text: str, table: Mapping[str, Flag]) -> FileSet
     return found
 
 
-def _repeated_keys(node: "Node | None", sections: Iterable[str] = ()) -> Iterator[str]:
+def _repeated_keys(node: Node | None, sections: Iterable[str] = ()) -> Iterator[str]:
     pairs = [(str(key.value), value) for key, value in node.value] if node and node.tag.endswith(":map") else []
     yield from (key for key, count in Counter(key for key, _ in pairs).items() if count > 1 and key != "<<")
     last = dict(pairs)

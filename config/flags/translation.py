@@ -647,7 +647,7 @@ def _rotation(settings: Settings) -> LogRotation:
     try:
         table = json.loads(settings.text(name))
         numbers = [int(table.get(key, 0)) for key in ("maxsize", "maxbackups", "maxage")]
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         raise ConfigError(f'{settings.source(name)}: must be JSON like {{"maxsize": 100}}, with numbers') from None
     if table.get("compress"):
         settings.warn("flag has no effect", flag=f"{settings.source(name)}: compress", reason="old files stay as text")

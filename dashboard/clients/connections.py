@@ -26,7 +26,7 @@ async def list_members(login: Login) -> list[dict[str, Any]]:
         RequestRefused: the user is not root, or the server is etcd.
     """
     members = await login.members()
-    return list(await asyncio.gather(*map(_list_member, members, members.values())))
+    return list(await asyncio.gather(*map(_list_member, members, members.values(), strict=True)))
 
 
 async def _list_member(member: Member, client: AsyncClient | None) -> dict[str, Any]:

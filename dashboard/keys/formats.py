@@ -52,7 +52,7 @@ def _structured(value: bytes) -> list[Format]:
         return []
     try:
         parsed = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [Format("YAML", text)] if is_yaml(text) else []
     if not isinstance(parsed, dict | list):
         return []
@@ -84,7 +84,7 @@ def is_yaml(text: str) -> bool:
         return False
     try:
         events = [type(event) for event in yaml.parse(text, Loader=yaml.SafeLoader)]
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         return False
     return len(events) > 2 and events[2] in (yaml.MappingStartEvent, yaml.SequenceStartEvent)
 

@@ -28,7 +28,7 @@ PAST_BYTES_MAX: Final = 32 << 20
 """After so many past changes, or so many bytes of their values, the rest of the past is skipped."""
 
 
-async def search(client: AsyncClient, prefix: bytes, text: bytes, revision: int = 0) -> AsyncGenerator[Any, None]:
+async def search(client: AsyncClient, prefix: bytes, text: bytes, revision: int = 0) -> AsyncGenerator[Any]:
     """Yield the keys below `prefix` that contain `text`, and how many were read. Upper and lower case are equal."""
     wanted = text.lower()
     found: list[str] = []
@@ -48,7 +48,7 @@ async def search(client: AsyncClient, prefix: bytes, text: bytes, revision: int 
     yield {"keys": found, "scanned": scanned, "done": True, "is_complete": found_count < FOUND_MAX}
 
 
-async def changes(client: AsyncClient, key: bytes, back: int, *, is_prefix: bool) -> AsyncGenerator[Any, None]:
+async def changes(client: AsyncClient, key: bytes, back: int, *, is_prefix: bool) -> AsyncGenerator[Any]:
     """Yield the changes of a key or below a prefix, several at a time; of too many, only samples.
 
     They begin `back` revisions ago. The first message of each watch has no events. With `since`, the changes begin

@@ -67,7 +67,7 @@ async def usage(request: Request) -> Response:
     return live(_scan(login_of(request), key_bytes(parameters.get("prefix", "")), is_asked="again" in parameters))
 
 
-async def _scan(login: Login, prefix: bytes, *, is_asked: bool) -> AsyncGenerator[dict[str, Any], None]:
+async def _scan(login: Login, prefix: bytes, *, is_asked: bool) -> AsyncGenerator[dict[str, Any]]:
     await login.members()  # authentication may have been enabled since the last scan
     if not is_asked:
         if (kept := login.scans.get(prefix)) and (age_s := time.monotonic() - kept[0]) < SCAN_KEPT_S:

@@ -13,7 +13,7 @@ QUEUED_MAX: Final = 1000
 Report = dict[str, Any]
 
 
-async def reports_of_members(clients: Iterable[AsyncClient]) -> AsyncGenerator[Report, None]:
+async def reports_of_members(clients: Iterable[AsyncClient]) -> AsyncGenerator[Report]:
     """Yield the reports of several members, each with its own client. Members without connection are tried again.
 
     Raises:
@@ -33,7 +33,7 @@ async def reports_of_members(clients: Iterable[AsyncClient]) -> AsyncGenerator[R
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _read(client: AsyncClient, queue: "asyncio.Queue[Report | ActdError]") -> None:
+async def _read(client: AsyncClient, queue: asyncio.Queue[Report | ActdError]) -> None:
     """Put the reports of one member into the queue."""
     try:
         async with client.documents(TRACE) as trace:

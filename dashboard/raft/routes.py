@@ -24,7 +24,7 @@ async def events(request: Request) -> Response:
     return live(_reports(login_of(request)))
 
 
-async def _reports(login: Login) -> AsyncGenerator[Report, None]:
+async def _reports(login: Login) -> AsyncGenerator[Report]:
     async with contextlib.AsyncExitStack() as stack:
         clients: list[AsyncClient] = []
         with contextlib.suppress(Unavailable, CallTimedOut):  # they report once they are started

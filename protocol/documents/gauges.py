@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from typing import NamedTuple, get_args, get_origin
 
-from protocol.documents.rpc import D, Document
+from protocol.documents.rpc import Document
 
 Sample = tuple[str, dict[str, str], float]
 _Series = Mapping[str, list[tuple[dict[str, str], float]]]
@@ -64,7 +64,7 @@ def to_gauges(document: Document, without: Collection[str] = ()) -> Iterator[Sam
                 yield gauge.name, labels | gauge.fixed, float(item)
 
 
-def from_gauges(model: type[D], samples: Iterable[Sample]) -> D:
+def from_gauges[D: Document](model: type[D], samples: Iterable[Sample]) -> D:
     """Return the document that has these samples; others are ignored. Raise `ValidationError` if they do not fit."""
     series = defaultdict(list)
     for name, labels, value in samples:

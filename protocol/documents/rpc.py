@@ -5,7 +5,7 @@ their whole definition for server, client and dashboard, and the client needs no
 """
 
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
@@ -21,11 +21,8 @@ class Document(BaseModel):
     model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64", hide_input_in_errors=True)
 
 
-D = TypeVar("D", bound=Document)
-
-
 @dataclass(frozen=True)
-class Rpc(Generic[D]):
+class Rpc[D: Document]:
     """One RPC of `protocol/protobuf/actd.proto`."""
 
     number: int
@@ -46,7 +43,7 @@ def encode(document: Document) -> bytes:
     return wrap(document.model_dump_json().encode())
 
 
-def decode(model: type[D], message: bytes) -> D:
+def decode[D: Document](model: type[D], message: bytes) -> D:
     """Return the document in a protobuf message `actd.Document`.
 
     Raises:

@@ -68,7 +68,7 @@ class Load(Document):
     """Events sent to watchers."""
 
     @classmethod
-    def sum(cls, name: str, loads: Sequence["Load"]) -> Self:
+    def sum(cls, name: str, loads: Sequence[Load]) -> Self:
         """Return the sum of loads under a new name."""
         return cls(name=name, **{rate: sum(getattr(load, rate) for load in loads) for rate in RATES})
 

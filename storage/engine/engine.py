@@ -17,9 +17,8 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import islice
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
-T = TypeVar("T")
 ProgressCallback = Callable[[], None]
 """Called while work makes progress."""
 UNREADABLE: Final = "UNREADABLE"
@@ -228,7 +227,7 @@ def further_steps(size_bytes: int) -> list[None]:
     return [None] * (size_bytes // ROW_BYTES)
 
 
-def sorted_in_slices(
+def sorted_in_slices[T](
     items: list[T], key: Callable[[T], Any], *, reverse: bool = False, limit: int = 0, item_bytes: int = 0
 ) -> Generator[None, None, list[T]]:
     """Return what `sorted` returns, or its first `limit` items. `key` reads about `item_bytes` of each."""

@@ -157,7 +157,7 @@ def _can_read_directly(file: Path) -> bool:
     try:
         with os.fdopen(os.open(file, os.O_RDONLY | os.O_DIRECT), "rb", 0) as opened, mmap(-1, PAGESIZE) as page:
             return bool(opened.readinto(page))
-    except (OSError, AttributeError):  # macOS has no such flag
+    except OSError, AttributeError:  # macOS has no such flag
         return False
 
 

@@ -88,7 +88,7 @@ class AppliedRules(NamedTuple):
     """Returns a bcrypt hash. Logs before etcd 3.5 have passwords instead of hashes."""
 
     @classmethod
-    def of(cls, config: ClusterConfig) -> "AppliedRules":
+    def of(cls, config: ClusterConfig) -> AppliedRules:
         def hash_password(password: str) -> bytes:  # etcd 3.4 takes a longer one, and ignores the rest
             return bcrypt.hashpw(password.encode()[:72], bcrypt.gensalt(config.auth.bcrypt_cost, prefix=b"2a"))
 

@@ -63,7 +63,7 @@ Result = tuple[int, bytes]
 """An `ErrorCode` and, with OK, the complete response."""
 
 _NO_BODY: Final = b""
-_NONE: Final[dict[int, Callable[[bytes, bool], "Result"]]] = {}
+_NONE: Final[dict[int, Callable[[bytes, bool], Result]]] = {}
 _NOSPACE: Final = int(AlarmType.NOSPACE)
 """Each access to a member of a protobuf enum costs half a microsecond."""
 _OK: Final = int(ErrorCode.OK)

@@ -84,7 +84,7 @@ class Wal:
         self.torn_at = ""
 
     @classmethod
-    def open(cls, disk: Disk, owner: WalOwner, segment_bytes: int, on_progress: ProgressCallback = no_report) -> "Wal":
+    def open(cls, disk: Disk, owner: WalOwner, segment_bytes: int, on_progress: ProgressCallback = no_report) -> Wal:
         """Return the recovered log on `disk`, or a new one; `on_progress` is called with every frame that is read.
 
         Raises:

@@ -77,7 +77,7 @@ class Operation:
         return json.dumps(fields, separators=(",", ":"))
 
     @classmethod
-    def from_plain(cls, fields: MessageDict) -> "Operation":
+    def from_plain(cls, fields: MessageDict) -> Operation:
         """Return the operation from the fields of a line.
 
         Raises:

@@ -267,7 +267,7 @@ class Store:
         holds = _COMPARISONS[compare.get("result", 0)]
         return all(holds(pair.get(name, default), operand) for pair in found or ({},))
 
-    def _check_path(self, request: MessageDict, path: "Iterable[bool]") -> None:
+    def _check_path(self, request: MessageDict, path: Iterable[bool]) -> None:
         operations = _path(request, path)
         for name, inner in operations:
             if not inner.get("key"):
@@ -284,7 +284,7 @@ class Store:
                     raise ClientError(ErrorCode.COMPACTED)
                 self._range(inner, {}, self.revision)
 
-    def _run(self, request: MessageDict, path: "Iterable[bool]", changes: Changes) -> MessageDict:
+    def _run(self, request: MessageDict, path: Iterable[bool], changes: Changes) -> MessageDict:
         """Run the selected branch. Headers of nested responses have a revision, except those of nested txns."""
         steps = iter(path)
         succeeded = next(steps)
@@ -333,7 +333,7 @@ def operation_of(operation: MessageDict) -> tuple[str, MessageDict]:
     raise ClientError(ErrorCode.KEY_NOT_FOUND)
 
 
-def _path(request: MessageDict, path: "Iterable[bool]") -> list[tuple[str, MessageDict]]:
+def _path(request: MessageDict, path: Iterable[bool]) -> list[tuple[str, MessageDict]]:
     """Return all operations on the executed path in order, including those of nested txns."""
     steps = iter(path)
     found: list[tuple[str, MessageDict]] = []

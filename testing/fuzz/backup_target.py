@@ -4,6 +4,7 @@ Checks: listing and tidying raise nothing, and a restore gives a store or an err
 checked, because a well-formed file is a forgery, which only a signature would show.
 """
 
+from compression import zstd
 from functools import cache, partial
 from io import BytesIO
 from random import Random
@@ -11,7 +12,7 @@ from typing import Final
 from zipfile import ZipFile, ZipInfo
 
 from backup import names
-from backup.archive import Archive, zstd
+from backup.archive import Archive
 from backup.catalog import Target, point_text
 from backup.replay import Replay
 from protocol.errors import NodeError

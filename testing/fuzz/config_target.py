@@ -27,7 +27,7 @@ def _file() -> Path:
     return Path(directory.name) / "cluster.toml"
 
 
-_KEPT: Final[list["tempfile.TemporaryDirectory[str]"]] = []
+_KEPT: Final[list[tempfile.TemporaryDirectory[str]]] = []
 
 
 def _cluster_file(fuzzed_data: FuzzedData) -> None:

@@ -8,7 +8,7 @@ of each port by each measure, and changes some choices of one of them at a time,
 import json
 from collections.abc import Callable, Iterator, Mapping
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf import descriptor_pool, json_format
 from google.protobuf.descriptor import FieldDescriptor
@@ -40,7 +40,6 @@ _METHODS: Final[dict[str, Method | StreamMethod]] = {
 }
 _FOLDERS: Final = ("many", "leased", "large", "long", "versions", "deleted", "new", "new-long")
 _INT64_MAX: Final = (1 << 63) - 1
-Option = TypeVar("Option", str, int)
 Recipe = dict[str, str | int]
 """The choices that differ from their first option."""
 
@@ -95,7 +94,7 @@ class Builder:
     def recipe(self) -> Recipe:
         return {name: self._chosen[name] for name, options in self.options.items() if self._chosen[name] != options[0]}
 
-    def _choose(self, name: str, *options: Option) -> Option:
+    def _choose[Option: (str, int)](self, name: str, *options: Option) -> Option:
         self.options[name] = options
         if self._chosen.get(name) not in options:
             self._chosen[name] = self._rng.choice(options) if self._rng and self._rng.random() < 0.5 else options[0]

@@ -12,21 +12,19 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import psutil
 
 WAIT_S: Final = 60.0
 POLL_S: Final = 0.02
 
-_T = TypeVar("_T")
-
 
 class ClusterFailed(RuntimeError):
     """A cluster or its environment did not reach the required state; the text says which."""
 
 
-def wait_for(find: Callable[[], _T | None], what: str, timeout_s: float = WAIT_S) -> _T:
+def wait_for[T](find: Callable[[], T | None], what: str, timeout_s: float = WAIT_S) -> T:
     """Return the first true result of `find`.
 
     Raises:

@@ -245,7 +245,7 @@ class Proxy:
 
     @staticmethod
     async def _send(
-        queued: "asyncio.Queue[tuple[float, bytes]]", writer: asyncio.StreamWriter, link: Link | None
+        queued: asyncio.Queue[tuple[float, bytes]], writer: asyncio.StreamWriter, link: Link | None
     ) -> None:
         loop = asyncio.get_running_loop()
         while True:

@@ -273,7 +273,7 @@ def test_faults_of_setup_and_space_are_named_and_the_commands_repair_them(tmp_pa
     with running(cluster), cluster.client() as client:
         cluster.start()
         with pytest.raises(NoSpace):
-            list(map(client.put, ["big"] * 100, [bytes(50_000)] * 100))
+            list(map(client.put, ["big"] * 100, [bytes(50_000)] * 100, strict=True))
         space = ("No space: writes are refused", "n1 runs out of quota", "Nobody compacts the history")
         found = await_findings(urls(cluster), *setup, *space)
         assert f"0.0.0.0:{exposed}" in found["no_users"].evidence

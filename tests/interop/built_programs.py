@@ -14,16 +14,17 @@ from programs import program, unavailable
 
 PROGRAMS = Path(__file__).parent / "clients"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "actd" / "clients"
+GO_MINOR = 27
 BUILD_S = 300
 BUILD_SLOW = "ACTD_BUILD_SLOW_CLIENTS"
 
 
-def go(minor: int) -> str:
-    """Return the path of Go; skip the test if it is older than 1.`minor`."""
+def go() -> str:
+    """Return the path of Go; skip the test if it is older than `GO_MINOR`."""
     found = program("go")
     version = subprocess.run([found, "env", "GOVERSION"], capture_output=True, text=True, check=True).stdout.strip()
-    if [int(part) for part in version.removeprefix("go").split(".")[:2]] < [1, minor]:
-        pytest.skip(f"needs Go 1.{minor}, here is {version} (https://go.dev/dl)")
+    if [int(part) for part in version.removeprefix("go").split(".")[:2]] < [1, GO_MINOR]:
+        pytest.skip(f"needs Go 1.{GO_MINOR}, here is {version} (https://go.dev/dl)")
     return found
 
 

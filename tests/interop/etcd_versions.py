@@ -45,7 +45,7 @@ def etcd_version(name: str) -> EtcdVersion:
         return EtcdVersion(str(folder / "etcd"), str(folder / "etcdutl"))
 
     def build(target: Path) -> list[str]:
-        return [go(26), "build", *GO_OPTIONS, "-o", f"{target}/", *PACKAGES]
+        return [go(), "build", *GO_OPTIONS, "-o", f"{target}/", *PACKAGES]
 
     target = built(f"etcd{name.replace('.', '')}", ["go.mod", "go.sum"], build, slow=True, timeout_s=BUILD_S)
     return EtcdVersion(str(target / "server"), str(target / "etcdutl"))
@@ -55,6 +55,6 @@ def newest_etcdctl() -> Path:
     """Return etcdctl 3.7, in a directory without other programs; skip the test if it cannot be built."""
 
     def build(target: Path) -> list[str]:
-        return [go(26), "build", *GO_OPTIONS, "-o", f"{target}/", "go.etcd.io/etcd/etcdctl/v3"]
+        return [go(), "build", *GO_OPTIONS, "-o", f"{target}/", "go.etcd.io/etcd/etcdctl/v3"]
 
     return built("etcdctl37", ["go.mod", "go.sum"], build, slow=True, timeout_s=BUILD_S) / "etcdctl"

@@ -198,7 +198,7 @@ class EtcdctlRunner:
         found = [member.ID for member in members if self._member != member.ID]
         return f"{found[0]:x}" if found else "1234"
 
-    def run(self, words: str, stdin: str = "") -> "subprocess.CompletedProcess[bytes]":
+    def run(self, words: str, stdin: str = "") -> subprocess.CompletedProcess[bytes]:
         assert ETCDCTL is not None, "the tests check it"
         names = {
             "lease": f"{LEASE_IDS[0]:x}",

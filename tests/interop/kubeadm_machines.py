@@ -64,7 +64,7 @@ def programs() -> Path:
         version = {"gitVersion": f"v{KUBERNETES}", "gitMajor": "1", "gitMinor": KUBERNETES.split(".")[1]}
         settings = " ".join(f"-X k8s.io/component-base/version.{name}={value}" for name, value in version.items())
         options = ["-mod=readonly", "-buildvcs=false", f"-ldflags=-s -w {settings}", "-o", f"{target}/"]
-        return ["sh", "-ec", '"$@"; mv "$0/server" "$0/etcd"', str(target), go(26), "build", *options, *PACKAGES]
+        return ["sh", "-ec", '"$@"; mv "$0/server" "$0/etcd"', str(target), go(), "build", *options, *PACKAGES]
 
     return built("kubernetes", ["go.mod", "go.sum"], build, slow=True, timeout_s=BUILD_S)
 

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1800)
 
 def figures_of(module: str, options: str, file: Path) -> Any:
     """Run a benchmark, and return its rounds by row, number of members and server."""
-    go(26)
+    go()
     command = [sys.executable, "-m", module, *options.split()]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -28,7 +28,7 @@ def figures_of(module: str, options: str, file: Path) -> Any:
 
 
 def test_generated_pods_are_what_kubernetes_encodes() -> None:
-    done = subprocess.run([go(26), "test", "."], cwd=SOURCES, capture_output=True, text=True, check=False)
+    done = subprocess.run([go(), "test", "."], cwd=SOURCES, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
 
 
@@ -45,7 +45,7 @@ def test_table_has_each_row_for_both_servers_and_sizes(tmp_path: Path) -> None:
 
 
 def test_half_of_the_capacity_is_offered_and_each_applied_write_was_acknowledged(tmp_path: Path) -> None:
-    go(26)
+    go()
     options = f"--server actd --members 1 --workload txns --times 0.5 --retries 0 --seconds 2 --directory {tmp_path}"
     subprocess.run([sys.executable, "-m", "tools.bench.overload", *options.split()], cwd=ROOT, check=True)
     closed, half = map(json.loads, (tmp_path / "figures.jsonl").read_text().splitlines())

@@ -151,7 +151,7 @@ def test_official_go_client(addresses: ListenerAddresses, access: str) -> None:
     made = built(
         "go",
         ["main.go", "go.mod", "go.sum"],
-        lambda target: [go(26), "build", "-mod=readonly", "-o", str(target / "program"), "."],
+        lambda target: [go(), "build", "-mod=readonly", "-o", str(target / "program"), "."],
     )
     done = run([made / "program", *addresses.words(access)])
     assert done == [*COMMON_STEPS, "election", "stm", *USER_STEPS[access]]

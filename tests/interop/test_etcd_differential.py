@@ -58,7 +58,7 @@ def both_are_installed() -> None:
     need("etcd", "etcdctl")
 
 
-def etcdctl(address: str, arguments: list[str], stdin: str) -> "subprocess.CompletedProcess[str]":
+def etcdctl(address: str, arguments: list[str], stdin: str) -> subprocess.CompletedProcess[str]:
     assert ETCDCTL is not None, "the fixture checks it"
     return subprocess.run(
         [ETCDCTL, f"--endpoints={address}", *arguments],
@@ -85,13 +85,13 @@ def actd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield made.client_address("n2")
 
 
-def words(done: "subprocess.CompletedProcess[str]") -> tuple[int, str, list[str]]:
+def words(done: subprocess.CompletedProcess[str]) -> tuple[int, str, list[str]]:
     """Return what must be equal: exit status, output without ids and terms, and the error text."""
     output = re.sub(r'^"(ClusterID|MemberID|RaftTerm|Revision)" : .*$', _keep_revision, done.stdout, flags=re.MULTILINE)
     return done.returncode, output, re.findall(r"^Error:.*$", done.stderr, re.MULTILINE)
 
 
-def _keep_revision(line: "re.Match[str]") -> str:
+def _keep_revision(line: re.Match[str]) -> str:
     return line[0] if line[1] == "Revision" else f'"{line[1]}"'
 
 

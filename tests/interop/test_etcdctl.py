@@ -24,7 +24,7 @@ class Etcdctl:
     def __init__(self, cluster: Cluster) -> None:
         self.endpoints = cluster.etcdctl_endpoints
 
-    def run(self, *arguments: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
+    def run(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         assert ETCDCTL is not None, "the fixture checks it"
         return subprocess.run(
             [ETCDCTL, f"--endpoints={self.endpoints}", *arguments],

@@ -68,7 +68,7 @@ def start(store: Store) -> Iterator[StartExample]:
     """Starts an example with its arguments. It is stopped after the test."""
     with contextlib.ExitStack() as stack:
 
-        def start(name: str, *arguments: object) -> "subprocess.Popen[str]":
+        def start(name: str, *arguments: object) -> subprocess.Popen[str]:
             command = [sys.executable, str(ROOT / "examples" / name), *map(str, arguments)]
             process = subprocess.Popen(
                 command,
@@ -91,7 +91,7 @@ def get(port: int, path: str = "/") -> tuple[int, str]:
     except urllib.error.HTTPError as error:
         with error:
             return error.code, ""
-    except (OSError, IncompleteRead):
+    except OSError, IncompleteRead:
         return 0, ""
 
 
@@ -102,7 +102,7 @@ def test_nginx_serves_registered_instances(start: StartExample, store: Store, tm
     start("service_discovery.py", "balance", "web", "--listen", f"127.0.0.1:{port}")
     wait_until(lambda: get(port)[0] == 503, START_S, "nginx runs")
 
-    def register(number: int) -> "subprocess.Popen[str]":
+    def register(number: int) -> subprocess.Popen[str]:
         folder = tmp_path / str(number)
         folder.mkdir()
         (folder / "index.html").write_text(str(number))

@@ -44,7 +44,7 @@ class GrpcClient:
         method = self.channel.unary_unary(f"/etcdserverpb.{path}")
         return method(request.SerializeToString(), timeout=TIMEOUT_S, metadata=self.token)  # type: ignore[no-any-return]
 
-    def stream(self, path: str, requests: "queue.SimpleQueue[bytes | None]") -> Any:
+    def stream(self, path: str, requests: queue.SimpleQueue[bytes | None]) -> Any:
         """Open a stream that sends `requests` up to a None."""
         method = self.channel.stream_stream(f"/etcdserverpb.{path}")
         return method(iter(requests.get, None), timeout=4 * TIMEOUT_S, metadata=self.token)

@@ -8,8 +8,7 @@ from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import pytest
-from built_programs import built
-from programs import program
+from built_programs import built, go
 
 sys.path.append(str(Path(__file__).parents[1] / "unit" / "gateway"))
 from echo_gateway import echo_gateway
@@ -17,7 +16,7 @@ from echo_gateway import echo_gateway
 from actors.gateway.transports.http2.limits import Http2Limits
 
 PACKAGE = "github.com/summerwind/h2spec/cmd/h2spec"
-"""`clients/h2spec` pins it and its dependencies: the newest versions that Debian's Go 1.19 can build."""
+"""`clients/h2spec` pins it and its dependencies."""
 CASES_MIN = 145
 """Number of cases in this version of h2spec; fewer mean that it did not run to its end."""
 
@@ -29,7 +28,7 @@ def find_h2spec() -> Path:
         return Path(found)
 
     def build(target: Path) -> list[str]:
-        return [program("go"), "build", "-mod=readonly", "-o", f"{target}/", PACKAGE]
+        return [go(), "build", "-mod=readonly", "-o", f"{target}/", PACKAGE]
 
     return built("h2spec", ["go.mod", "go.sum"], build) / "h2spec"
 

@@ -196,7 +196,7 @@ def test_traefik_follows_routes(site: Site, cluster: Cluster, client: Client) ->
 @pytest.mark.parametrize("backend", ["etcd", "etcdv3"])
 def test_confd_writes_changes_to_its_file(site: Site, cluster: Cluster, client: Client, backend: str) -> None:
     """The keys are written by v3 clients, also for the backend that uses the v2 API."""
-    build = [go(26), "build", "-mod=readonly", "-o"]
+    build = [go(), "build", "-mod=readonly", "-o"]
     made = built("confd", ["go.mod", "go.sum"], lambda target: [*build, str(target), "tool"])
     site.change("confd.toml", {"etcdv3": backend})
     site.run_script("add-upstream.sh")

@@ -83,7 +83,7 @@ def _revision(endpoint: GrpcEndpoint) -> int:
     return int(endpoint.answer(rpc.RangeRequest(key=b"a", count_only=True))[1].header.revision)
 
 
-def etcdctl(address: str, arguments: list[str]) -> "subprocess.CompletedProcess[str]":
+def etcdctl(address: str, arguments: list[str]) -> subprocess.CompletedProcess[str]:
     assert ETCDCTL is not None, "the fixture checks it"
     command = [ETCDCTL, f"--endpoints={address}", *arguments]
     environment = CTL_ENVIRONMENT

@@ -10,6 +10,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Iterator
+from compression import zstd
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -26,7 +27,7 @@ from typer.testing import CliRunner
 
 from actd import Client, errors
 from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR
-from backup.archive import Archive, zstd
+from backup.archive import Archive
 from backup.bucket import BucketFailed, open_bucket
 from backup.catalog import ArchiveError
 from backup.reading import read_range

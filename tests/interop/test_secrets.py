@@ -8,6 +8,7 @@ import secrets
 import ssl
 import time
 import urllib.request
+from compression import zstd
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,6 @@ from typer.testing import CliRunner
 
 from actd.ctl import health
 from actd.ctl.connection import Connection
-from backup.archive import zstd
 from commands import init, join
 from commands.pki import console, port
 from commands.pki.directory import NodeDirectory

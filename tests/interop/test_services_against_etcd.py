@@ -42,7 +42,7 @@ def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, C
 
 
 @pytest.fixture
-def services(addresses: tuple[str, Cluster]) -> Iterator[list["ServiceClient"]]:
+def services(addresses: tuple[str, Cluster]) -> Iterator[list[ServiceClient]]:
     """Clients of both, with new leases, without keys, and at the same revision."""
     etcd, cluster = addresses
     both = [ServiceClient(etcd), ServiceClient(cluster.client_address("n2"))]

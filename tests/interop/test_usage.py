@@ -11,7 +11,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import pytest
@@ -25,7 +25,6 @@ from protocol.documents.clients import Connection
 from protocol.documents.usage import OTHERS, DiskUsage, Top
 
 pytestmark = pytest.mark.processes
-T = TypeVar("T")
 USERS = {"reader": "/reports/", "writer": "/config/", "watcher": "/config/"}
 """Each can read and write one prefix."""
 
@@ -43,7 +42,7 @@ class Members:
     def client(self, user: str, endpoint: str = "") -> Client:
         return Client(endpoint or self.url(), user=user, password=f"{user}-secret", timeout_s=60, discover=False)
 
-    def ask(self, user: str, question: Callable[[AsyncClient], Awaitable[T]], endpoint: str = "") -> T:
+    def ask[T](self, user: str, question: Callable[[AsyncClient], Awaitable[T]], endpoint: str = "") -> T:
         return ask(endpoint or self.url(), question, user=user, password=user and f"{user}-secret")
 
     def http(self, method: str, path: str, body: str, authorization: str) -> int:
@@ -71,7 +70,7 @@ class Members:
         return [json.loads(line) for line in self.audit_file.read_text().split("\n")[:-1]]
 
 
-def ask(endpoint: str, question: Callable[[AsyncClient], Awaitable[T]], **options: Any) -> T:
+def ask[T](endpoint: str, question: Callable[[AsyncClient], Awaitable[T]], **options: Any) -> T:
     async def run() -> T:
         async with AsyncClient(endpoint, timeout_s=60, **options) as client:
             return await question(client)
@@ -106,7 +105,7 @@ def repeating(*steps: Callable[[], object], pause_s: float = 0.1) -> Iterator[No
             thread.join()
 
 
-def first(question: Callable[[], T], is_complete: Callable[[T], object]) -> T:
+def first[T](question: Callable[[], T], is_complete: Callable[[T], object]) -> T:
     """Ask until an answer is complete: on a busy machine a client can be silent for a whole second."""
     answers: list[T] = []
     wait_until(lambda: answers.append(question()) or is_complete(answers[-1]), 60, lambda: str(answers[-1]))

@@ -183,7 +183,7 @@ def test_etcdctl_has_equal_output(tmp_path: Path, address: str) -> None:
     assert found == expected
 
 
-def run_etcdctl(address: str, *words: str) -> "subprocess.CompletedProcess[str]":
+def run_etcdctl(address: str, *words: str) -> subprocess.CompletedProcess[str]:
     command = ["etcdctl", "--endpoints", f"http://{address}", "--timeout", "50s", "--total-timeout", "55s", *words]
     environment = os.environ | {"ETCDCTL_API": "2"}
     return subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment, check=False)

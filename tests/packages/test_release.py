@@ -20,8 +20,8 @@ from flag_nodes import single_node
 from programs import need
 
 from protocol.versions import RELEASE
-from tools.release import dependencies, wheels
-from tools.release.installation import BASE_IMAGE
+from tools.release import dependencies
+from tools.release.installation import BASE_IMAGE, LIBRARIES, PYTHON
 
 sys.path.append(str(Path(__file__).parents[1] / "interop"))
 from built_programs import conda_program
@@ -107,6 +107,8 @@ def test_deb_serves_in_its_sandbox_and_keeps_the_data_through_upgrade_and_purge(
     assert "Read-only" in debian.sh(f"touch /proc/{pid}/root/etc/a", 1)
     is_compiled = "-linux_" in debian.sh("ls /release")
     assert ("/raft/configuration.cpython" in debian.sh(f"cat /proc/{pid}/maps")) == is_compiled
+    assert debian.sh(f"readlink /proc/{pid}/exe") == f"/usr/lib/actd/python/bin/{PYTHON}"
+    assert debian.sh("find /usr/lib/actd -perm /go=w ! -type l") == ""
     debian.sh("systemd-analyze security --threshold=20 actd")
 
     debian.sh("dpkg --install /release/actd_*.deb")
@@ -161,7 +163,8 @@ def test_checksums_cover_all_files_and_sbom_lists_the_pinned_libraries_of_the_de
     listed = {each["name"]: each["version"] for each in components if each["purl"].startswith("pkg:pypi/")}
     assert listed.items() <= dependencies.pins().items()
     contents = run("dpkg-deb", "--contents", *files.glob("*.deb")).lower().split()
-    installed = {Path(each).stem.replace("_", "-") for each in contents if each.endswith(".dist-info/")}
+    folders = [each for each in contents if each.startswith(f"./{LIBRARIES}") and each.endswith(".dist-info/")]
+    installed = {Path(each).stem.replace("_", "-") for each in folders}
     assert {each for each in installed if not each.startswith("actd")} == set(map("-".join, listed.items()))
 
 
@@ -170,9 +173,8 @@ def block(page: str, language: str) -> str:
     return (ROOT / "docs" / page).read_text().split(f"```{language}\n")[1].partition("```")[0]
 
 
-@pytest.mark.parametrize("python", [sys.executable, *wheels.other_pythons()], ids=os.path.basename)
-def test_wheels_install_as_their_page_says(files: Path, tmp_path: Path, python: str) -> None:
-    script = block("releasing.md", "sh").replace("python3", python).replace("~", str(tmp_path))
+def test_wheels_install_as_their_page_says(files: Path, tmp_path: Path) -> None:
+    script = block("releasing.md", "sh").replace(PYTHON, sys.executable).replace("~", str(tmp_path))
     run("env", "--unset=PYTHONPATH", f"--chdir={files}", "sh", "-ec", f"{script}{tmp_path}/actd-env/bin/pip check")
     programs = tmp_path / "actd-env/bin"
     with closing(single_node(tmp_path, command=[programs / "actd"])) as node:

@@ -29,7 +29,7 @@ from testing.simulator.checks.store_model import KvModel
 LEASES = {7: 1}
 
 
-def ask(model: KvModel, request: Any) -> "Message | ErrorCode":
+def ask(model: KvModel, request: Any) -> Message | ErrorCode:
     call = CALLS[type(request)]
     try:
         answer: Message = getattr(model, {"delete": "delete_range"}.get(call, call))(request)
@@ -43,7 +43,7 @@ class _Open:
     client: str
     request: Message
     invoked: int
-    answer: "Message | ErrorCode | None" = None
+    answer: Message | ErrorCode | None = None
 
 
 class HistoryMaker:

@@ -29,7 +29,7 @@ class _Event:
     end: int
     request: Message
 
-    def agrees(self, answer: "Message | ErrorCode") -> bool:
+    def agrees(self, answer: Message | ErrorCode) -> bool:
         """Return whether the model's response is the recorded one."""
         if self.operation.outcome == Outcome.UNKNOWN:
             return True

@@ -17,7 +17,7 @@ from testing.simulator.checks.store_model import KvModel
 LEASES = {7: 1}
 
 
-def answer_of_model(model: KvModel, request: Any) -> "ErrorCode | Message":
+def answer_of_model(model: KvModel, request: Any) -> ErrorCode | Message:
     method = {"delete": "delete_range"}.get(CALLS[type(request)], CALLS[type(request)])
     try:
         return getattr(model, method)(request)  # type: ignore[no-any-return]
@@ -25,7 +25,7 @@ def answer_of_model(model: KvModel, request: Any) -> "ErrorCode | Message":
         return error.code
 
 
-def answer_of_store(store: Store, request: Any) -> "ErrorCode | Message":
+def answer_of_store(store: Store, request: Any) -> ErrorCode | Message:
     """Return the response or the error of the checker's model, and commit the changes."""
     call = CALLS[type(request)]
     if isinstance(request, CompactionRequest):

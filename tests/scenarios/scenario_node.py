@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 class Node:
     """A member: its raft actor, disk and applier."""
 
-    def __init__(self, world: "World", member: MemberId) -> None:
+    def __init__(self, world: World, member: MemberId) -> None:
         self.world = world
         self.member = member
         self.incarnation = 0

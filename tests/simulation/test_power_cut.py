@@ -5,7 +5,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -51,9 +51,6 @@ def put_entry(index: int, term: int = 1) -> Entry:
 def entry_of(index: int, *commands: tuple[CommandKind, Any]) -> Entry:
     flat = [part for kind, request in commands for part in (int(kind), request.SerializeToString())]
     return Entry(TERM, Index(index), EntryKind.COMMANDS, encode_batch(Origin(MemberId(2), Incarnation(1), index), flat))
-
-
-M = TypeVar("M", bound=Message)
 
 
 class Failed(Exception):
@@ -111,7 +108,7 @@ class Machine:
         self.perform(actor, list(actor.handle(message, Source("raft"), Millis(0))))
         self.perform(actor, list(actor.end_turn(Millis(0))))
 
-    def last(self, kind: type[M]) -> M:
+    def last[M: Message](self, kind: type[M]) -> M:
         return next(message for message in reversed(self.received) if isinstance(message, kind))
 
     def persist(self, entries: list[Entry]) -> None:

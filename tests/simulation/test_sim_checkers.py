@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 MEMBERS = {"n1": MemberId(1), "n2": MemberId(2), "n3": MemberId(3)}
 
 
-def _process(name: str, incarnation: int = 1) -> "Process":
+def _process(name: str, incarnation: int = 1) -> Process:
     node = SimpleNamespace(name=name, member=MEMBERS[name])
     return cast("Process", SimpleNamespace(node=node, incarnation=incarnation))
 
@@ -83,7 +83,7 @@ def cluster() -> _Cluster:
     return cluster
 
 
-def _broken(rule: str) -> "pytest.RaisesExc[SimulationFailed]":
+def _broken(rule: str) -> pytest.RaisesExc[SimulationFailed]:
     return pytest.raises(SimulationFailed, match=rule)
 
 

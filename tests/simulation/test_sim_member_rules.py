@@ -55,7 +55,7 @@ class _Cluster:
         for name in MEMBERS:
             self.send(name, StoreOpened(applied=Index(0), revision=Revision(1)), to="raft")
 
-    def process(self, name: str) -> "Process":
+    def process(self, name: str) -> Process:
         node = SimpleNamespace(name=name, member=MEMBERS[name])
         return cast("Process", SimpleNamespace(node=node, incarnation=1))
 

@@ -78,7 +78,7 @@ def made_up() -> _MadeUpHistory:
     return made_up
 
 
-def _broken(rule: str) -> "pytest.RaisesExc[SimulationFailed]":
+def _broken(rule: str) -> pytest.RaisesExc[SimulationFailed]:
     return pytest.raises(SimulationFailed, match=rule)
 
 

@@ -18,7 +18,7 @@ from run_pages import TIMEOUT_S, wait_until
 from workshop_pages import BLOCK, File, ReadersValues, Step, steps_of
 
 from testing.chaos.releases import build_commit, recorded_commits
-from tools.release.installation import BASE_IMAGE, PYTHON
+from tools.release.installation import BASE_IMAGE
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1800)]
 
@@ -109,7 +109,7 @@ def test_new_cluster_survives_a_lost_disk_a_lost_quorum_and_a_wrong_deletion(vol
 def test_release_0_3_moves_to_the_package_with_its_data_and_backup(volumes: list[str], tmp_path: Path) -> None:
     sources, old = build_commit(recorded_commits()["0.3.0"], tmp_path / "sources"), tmp_path / "old"
     run("env", f"--chdir={sources}", sys.executable, "-m", "tools.build_packages")
-    run(f"/usr/bin/{PYTHON}", "-m", "venv", old)
+    run("/usr/bin/python3", "-m", "venv", old)
     run(old / "bin/pip", "install", "--quiet", *sources.glob("dist/*.whl"))
     boot(*volumes, f"{old}:/opt/actd:ro", f"{old}:{old}:ro")  # its scripts name their Python by this path
     follow(OLD_CLUSTER)

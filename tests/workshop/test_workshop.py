@@ -178,7 +178,7 @@ def test_decimal_lease_id_equals_the_granted_one() -> None:
     assert f'"Lease" : {int(granted, 16)}\n' in text_of("07")
 
 
-@pytest.mark.parametrize("compiled", ["", f"actd_server-{RELEASE}-cp311-cp311-linux_x86_64.whl\n"])
+@pytest.mark.parametrize("compiled", ["", f"actd_server-{RELEASE}-cp314-cp314-linux_x86_64.whl\n"])
 def test_list_of_packages_fits_with_and_without_compiled_modules(compiled: str) -> None:
     """A reader's checkout has compiled modules after `bin/compile`. The copy for the tests has none."""
     (step,) = [step for step in steps_of(text_of("04")) if isinstance(step, Step) and step.command == "ls dist"]

@@ -24,7 +24,7 @@ Samples = defaultdict[str, list[float]]
 @functools.cache
 def _build(package: str, name: str) -> str:
     if shutil.which("go") is None:
-        raise BenchFailed(f"{name} cannot be built; install Go 1.26 or later")
+        raise BenchFailed(f"{name} cannot be built; install Go 1.27 or later")
     command = ["go", "build", "-mod=readonly", "-buildvcs=false", "-o", str(PROGRAMS / name), package]
     done = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, check=False)
     if done.returncode:

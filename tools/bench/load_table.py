@@ -21,7 +21,7 @@ class Case(NamedTuple):
     def name(self) -> str:
         return f"{self.load} {self.inflight}"
 
-    def scaled(self, scale: float) -> "Case":
+    def scaled(self, scale: float) -> Case:
         """Return the case with `scale` times its requests: a multiple of the number in flight."""
         return self._replace(requests=max(int(self.requests * scale) // self.inflight, 1) * self.inflight)
 

@@ -42,7 +42,7 @@ class Report:
         widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
         rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
         lines = [
-            f"| {' | '.join([first.ljust(widths[0]), *map(str.rjust, cells, widths[1:])])} |"
+            f"| {' | '.join([first.ljust(widths[0]), *map(str.rjust, cells, widths[1:], strict=True)])} |"
             for first, *cells in (head, rule, *rows)
         ]
         return "\n".join([f"{self._title}.", "", *lines, ""])

@@ -87,7 +87,7 @@ def missing_requirement() -> str | None:
         return f"there is no C compiler ({compiler}; Debian: apt-get install gcc)"
     header = Path(sysconfig.get_path("include")) / "Python.h"
     if not header.exists():
-        return f"Python's headers are not installed ({header}; Debian: apt-get install python3-dev)"
+        return f"Python's headers are not installed ({header})"
     return None
 
 

@@ -7,7 +7,6 @@ import hashlib
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import Collection
 from enum import StrEnum
@@ -34,7 +33,7 @@ class Part(StrEnum):
     CHART = "chart"
 
 
-PROGRAMS: Final = {Part.DEB: ("dpkg-deb",), Part.IMAGE: ("podman", "go"), Part.CHART: ("helm",)}
+PROGRAMS: Final = {Part.DEB: ("dpkg-deb", "micromamba"), Part.IMAGE: ("podman", "go"), Part.CHART: ("helm",)}
 VERSIONED_FILES: Final = ("actd*.whl", "actd_*.deb", "actd-*-image.tar", "actd-[0-9]*.tgz", "actd-*.cdx.json")
 
 app = Command("release", __doc__)
@@ -57,23 +56,23 @@ def debian_version(release: str, *, untagged: bool) -> str:
     return release.replace(".dev", "~dev") + (f"~{git('log', '-1', '--format=%ct')}.{commit()}" if untagged else "")
 
 
-def build(parts: Collection[Part], pythons: list[str], into: Path, *, untagged: bool) -> None:
+def build(parts: Collection[Part], into: Path, *, untagged: bool, pure: bool) -> None:
     """Fill the empty directory `into`."""
     if Part.CHART in parts:
         versions = [f"--version={RELEASE.replace('.dev', '-dev')}", f"--app-version={RELEASE}"]
         subprocess.run(["helm", "package", DEPLOY / "chart", *versions, f"--destination={into}"], check=True)
     if set(parts) != {Part.CHART}:
         wheels.build_pure(into)
-        for python in pythons:
-            wheels.build_compiled(python, into)
+        if not pure:
+            wheels.build_compiled(into)
         shutil.copy(dependencies.PINS, into)
     if Part.DEB in parts or Part.IMAGE in parts:
         with tempfile.TemporaryDirectory(prefix="actd-") as work:
             installation = Installation(Path(work), into)
+            if Part.IMAGE in parts:  # first, because the package adds a Python to the files
+                installation.build_image(into)
             if Part.DEB in parts:
                 installation.build_deb(into, debian_version(RELEASE, untagged=untagged))
-            if Part.IMAGE in parts:
-                installation.build_image(into)
         dependencies.write_sbom(into / f"actd-{RELEASE}.cdx.json", RELEASE, installation.components)
     sums = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in sorted(into.iterdir())]
     (into / "SHA256SUMS").write_text("".join(sums))
@@ -96,11 +95,10 @@ def main(
     for part in parts:
         if missing := [name for name in PROGRAMS.get(part, ()) if shutil.which(name) is None]:
             raise ConfigError(f"the part `{part}` needs {' and '.join(missing)} on the PATH")
-    pythons = [] if pure else [sys.executable, *(wheels.other_pythons() if Part.WHEELS in parts else ())]
     os.umask(0o022)  # the packages keep the modes of their files
     into.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".building-", dir=into.resolve()) as fresh:
-        build(parts, pythons, Path(fresh), untagged=untagged)
+        build(parts, Path(fresh), untagged=untagged, pure=pure)
         for old in [file for pattern in VERSIONED_FILES for file in into.glob(pattern)]:
             old.unlink()
         for file in sorted(Path(fresh).iterdir()):

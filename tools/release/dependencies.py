@@ -2,8 +2,10 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 from collections.abc import Iterator
 from importlib import metadata
@@ -39,14 +41,13 @@ def write_pins() -> None:
     """Pin the versions of this environment, with which the tests have run."""
     versions: dict[str, str] = {}
     waiting = declared("server", "cli", "settings")
-    markers = {each.name: f"; {each.marker}" for each in waiting if each.marker}
     while waiting:
         each = waiting.pop()
         name = canonicalize_name(each.name)
         if name not in versions and (each.marker is None or each.marker.evaluate({"extra": ""})):
             versions[name] = metadata.version(name)
             waiting += map(Requirement, metadata.requires(name) or ())
-    PINS.write_text(HEADER + "".join(f"{name}=={versions[name]}{markers.get(name, '')}\n" for name in sorted(versions)))
+    PINS.write_text(HEADER + "".join(f"{name}=={versions[name]}\n" for name in sorted(versions)))
 
 
 def install(target: Path) -> list[Component]:
@@ -65,6 +66,22 @@ def _python_component(installed: dict[str, Any]) -> Component:
     if digest := installed["download_info"]["archive_info"].get("hash", "").partition("sha256=")[2]:
         component["hashes"] = [{"alg": "SHA-256", "content": digest}]
     return component
+
+
+def install_python(root: Path, prefix: Path) -> list[Component]:
+    """Install conda-forge's build of this Python below `root`, for use at /`prefix`, and return its packages."""
+    target, python = root / prefix, f"python={sysconfig.get_python_version()}"
+    options = ["--override-channels", "--channel=conda-forge", "--always-copy", f"--relocate-prefix=/{prefix}"]
+    subprocess.run(["micromamba", "create", "--quiet", "--yes", f"--prefix={target}", *options, python], check=True)
+    packages = [json.loads(file.read_text()) for file in target.glob("conda-meta/*.json")]
+    for unused in ("conda-meta", "include", "share/man", "share/terminfo"):
+        shutil.rmtree(target / unused)
+    for library in target.glob("lib/libpython*"):  # the program has it linked in
+        library.unlink()
+    (target / "ssl/cacert.pem").unlink()
+    (target / "ssl/cacert.pem").symlink_to("/etc/ssl/certs/ca-certificates.crt")  # the CAs that the machine trusts
+    subprocess.run(["chmod", "-R", "go-w", target], check=True)  # its archives have files that the group can write
+    return [_component("conda", each["name"], each["version"]) for each in packages]
 
 
 def go_components(program: Path) -> Iterator[Component]:

@@ -55,7 +55,9 @@ class Installation:
         (self._root / ENVIRONMENT / "pyvenv.cfg").write_text(f"home = {folder}\ninclude-system-site-packages = false\n")
 
     def build_deb(self, into: Path, version: str) -> None:
-        self._use_python_in("/usr/bin")
+        """Write the Debian package. It has a Python of its own, because Debian's is too old."""
+        self.components += dependencies.install_python(self._root, ENVIRONMENT / "python")
+        self._use_python_in(f"/{ENVIRONMENT}/python/bin")
         _copy(TEXT, self._root / PACKAGED_UNIT.relative_to("/"))
         for name in ("postinst", "prerm", "postrm"):
             _copy(DEPLOY / "debian" / name, self._root / "DEBIAN" / name).chmod(0o755)
@@ -63,7 +65,6 @@ class Installation:
             version=version,
             architecture=subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip(),
             size_kib=sum(path.lstat().st_size for path in self._root.rglob("*")) // 1024,
-            python=PYTHON,
             libc=platform.libc_ver()[1],
         )
         (self._root / "DEBIAN/control").write_text(control)

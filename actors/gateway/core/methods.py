@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from enum import Enum
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -111,7 +111,6 @@ def serializable(kind: ReadKind, *, is_long: bool = False) -> Route:
 
 
 _SMALL_REQUEST_BYTES: Final = 256
-M = TypeVar("M", bound=Message)
 Check = Callable[[bytes, int], Route | None]
 """Gets a request and the limit of operations of a txn, and raises `ClientError` or `DecodeError` for an invalid one.
 
@@ -129,7 +128,7 @@ def parsed(request: type[Message], route: Route | None) -> Check:
     return check
 
 
-def parse_to_keep(request: type[M], body: bytes) -> M:
+def parse_to_keep[M: Message](request: type[M], body: bytes) -> M:
     """Parse a request that waits. Unknown and overwritten fields would stay in its memory, with many times their size.
 
     Raises:

@@ -13,7 +13,7 @@ Invariants: the items together stay within a limit; below it nothing is refused 
 import itertools
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import ReferenceType
 
 from storage.spool import SpoolFile
@@ -23,7 +23,6 @@ STRANGERS_PERCENT: Final = 1
 Path = tuple[Hashable, ...]
 """A place in a tree, from the root down."""
 
-Item = TypeVar("Item")
 HOLDERS_PER_DECISION: Final = 32
 """A comparison of all holders is used for one decision for each this many holders, so its cost for each is constant."""
 _HOLDER_IDS: Final = itertools.count()
@@ -156,7 +155,7 @@ def _cut(holdings: list[tuple[Holder, int]], excess: int, depth: int, found: dic
         _cut(branch, size - keeps, depth + 1, found)
 
 
-class _Holding(Generic[Item]):
+class _Holding[Item]:
     """The items of one holder with their amounts, oldest first."""
 
     __slots__ = ("amounts", "holder", "total")
@@ -167,7 +166,7 @@ class _Holding(Generic[Item]):
         self.total = 0
 
 
-class SharedLimit(Generic[Item]):
+class SharedLimit[Item]:
     """Counts items, such as streams or calls, for their holders."""
 
     def __init__(self, limit: int, evict: Callable[[Item], None]) -> None:
@@ -259,7 +258,7 @@ class SharedLimit(Generic[Item]):
         assert (len(amounts), sum(amounts)) == (len(self), self.total), "a shared limit is miscounted"
 
 
-class FairQueue(Generic[Item]):
+class FairQueue[Item]:
     """Items by their path, normally `Holder.path`; all paths of a queue have the same length.
 
     The branches at each level of the tree take turns. Items with the same path keep their order.

@@ -48,7 +48,7 @@ class ClientSpools:
         """Files that still count. The garbage collector can close one at any time, also while `_limit` is changed."""
 
     @staticmethod
-    def of(gateway: NodeIdentity, disk: Disk, bytes_max: int) -> "ClientSpools":
+    def of(gateway: NodeIdentity, disk: Disk, bytes_max: int) -> ClientSpools:
         """Return the spools of a gateway whose data directory is `disk`."""
         return ClientSpools(SpoolDirectory(disk, f"gateway-{gateway.incarnation}"), bytes_max)
 
@@ -76,7 +76,7 @@ class ClientSpools:
                 file, offset = self.directory.create(), 0
                 self._count(holder, file, SPILL_FILE_BYTES)
             self.directory.write(file, offset, body)
-        except (ClientError, DiskFailed, SpoolUnreadable):
+        except ClientError, DiskFailed, SpoolUnreadable:
             return body  # then the limit of memory decides
         if offset + len(body) < SPILL_FILE_BYTES:
             holder.spill = ref(file), offset + len(body)

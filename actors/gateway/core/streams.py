@@ -130,7 +130,7 @@ class Stream:
         "user",
     )
 
-    def __init__(self, table: "StreamTable", call_id: int, head: StreamHead) -> None:
+    def __init__(self, table: StreamTable, call_id: int, head: StreamHead) -> None:
         self.call_id = call_id
         self.head = head
         self.method: StreamMethod

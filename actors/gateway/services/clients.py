@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from actors.gateway.core.router import Core
 from actors.gateway.core.sharing import Holder
@@ -12,7 +12,6 @@ from protocol.documents import clients
 from protocol.documents.clients import LIST, ClientList, Connection
 from protocol.protobuf.rpc_pb2 import LeaseKeepAliveRequest
 
-T = TypeVar("T")
 LIST_CLIENTS: Final = stream_method(LIST)
 METHODS: Final = (LIST_CLIENTS,)
 ROWS_PER_MESSAGE: Final = 200
@@ -46,7 +45,7 @@ class ClientConnection(NamedTuple):
         )
 
 
-def _parts(rows: list[T]) -> Iterator[list[T]]:
+def _parts[T](rows: list[T]) -> Iterator[list[T]]:
     for at in range(0, len(rows), ROWS_PER_MESSAGE):
         yield rows[at : at + ROWS_PER_MESSAGE]
 

@@ -72,7 +72,7 @@ def _campaign(request: election.CampaignRequest, respond: Respond) -> Flow:
         # The lease may have expired during the wait, and the key with it.
         if pair is None or pair.create_revision != created:
             raise ClientError(ErrorCode.NOT_ELECTED)
-    except (ClientError, CallEnded):
+    except ClientError, CallEnded:
         yield from leave_queue(key, created, lease, granted=granted)
         raise
     leader_key = election.LeaderKey(name=request.name, key=key, rev=created, lease=lease)

@@ -11,7 +11,7 @@ waits end with the call.
 
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
@@ -50,20 +50,18 @@ class CallEnded(Exception):
     """The client is gone, or the call has timed out."""
 
 
-Flow = Generator[StoreRequest | WaitForEvents, Any, None]
-T = TypeVar("T")
-Steps = Generator[StoreRequest | WaitForEvents, Any, T]
+Flow = Generator[StoreRequest | WaitForEvents, Any]
+type Steps[T] = Generator[StoreRequest | WaitForEvents, Any, T]
 """A part of a flow that returns a value, for `yield from`."""
 Respond = Callable[[Message], bool]
 """Sends a response; returns False if the call has already ended, so that the flow can undo its changes."""
-M = TypeVar("M", bound=Message)
 
 _RETRIED_ERRORS: Final = frozenset(
     {ErrorCode.LEADER_CHANGED, ErrorCode.TIMEOUT_CONNECTION_LOST, ErrorCode.DUPLICATE_BATCH}
 )
 
 
-def ask(
+def ask[M: Message](
     method: Method, request: Message, response: type[M], *, repeatable: bool, is_new_work: bool = False
 ) -> Steps[M]:
     """Make a request to the store and return the response.
@@ -101,7 +99,9 @@ class Flows:
         self.last_response = b""
         """The observers of an election get the same response one after the other, and share one copy of it."""
 
-    def serve(self, method: Method | StreamMethod, request: type[M], begin: Callable[[M, Respond], Flow]) -> None:
+    def serve[M: Message](
+        self, method: Method | StreamMethod, request: type[M], begin: Callable[[M, Respond], Flow]
+    ) -> None:
         """Run the flow that `begin` returns for each call of `method`."""
         if isinstance(method, Method):
             stream_method = StreamMethod(None, method.service, method.name, is_permitted_once=False)
@@ -125,7 +125,9 @@ class Flows:
 class _Session:
     """One call with its flow."""
 
-    def __init__(self, shared: Flows, request: type[M], begin: Callable[[M, Respond], Flow], stream: Stream) -> None:
+    def __init__[M: Message](
+        self, shared: Flows, request: type[M], begin: Callable[[M, Respond], Flow], stream: Stream
+    ) -> None:
         self.stream = stream
         self.behind: dict[Watcher, None] = {}
         self.lagging: dict[Watcher, None] = {}

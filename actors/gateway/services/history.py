@@ -6,11 +6,11 @@ from actors.gateway.core.methods import STORE, Method, Route, linearizable
 from actors.gateway.services.server_stream import REQUEST_BYTES_MAX
 from protocol.commands import ReadKind
 from protocol.documents.history import CHANGES, EXPIRING, REVISION_AT, ChangesRequest, Revisions, Time
-from protocol.documents.rpc import D, Document, Rpc, decode
+from protocol.documents.rpc import Document, Rpc, decode
 from protocol.errors import ClientError, ErrorCode, MalformedMessage
 
 
-def _method(rpc: Rpc[D], request: type[Document], kind: ReadKind) -> Method:
+def _method[D: Document](rpc: Rpc[D], request: type[Document], kind: ReadKind) -> Method:
     def check(body: bytes, _operations_max: int) -> Route:
         if len(body) > REQUEST_BYTES_MAX:
             raise ClientError(ErrorCode.REQUEST_TOO_LARGE)

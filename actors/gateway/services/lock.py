@@ -47,7 +47,7 @@ def _lock(request: lock.LockRequest, respond: Respond) -> Flow:
             # The lease may have expired during the wait; then another client has the lock.
             if pair is None or pair.create_revision != created:
                 raise ClientError(ErrorCode.SESSION_EXPIRED)
-    except (ClientError, CallEnded):
+    except ClientError, CallEnded:
         yield from leave_queue(key, created, lease, granted=granted)
         raise
     if not respond(lock.LockResponse(header=header, key=key)):

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, Generic
+from typing import Final
 
 from actors.gateway.core.methods import AtLearner, StreamMethod, internal, serializable
 from actors.gateway.core.router import Core
 from actors.gateway.core.streams import Opener, Stream, StreamHandler
 from protocol.commands import ReadKind
-from protocol.documents.rpc import D, Document, Rpc, decode, encode
+from protocol.documents.rpc import Document, Rpc, decode, encode
 from protocol.errors import ErrorCode, MalformedMessage
 from protocol.types import Millis
 
@@ -33,17 +33,17 @@ class ServerStream:
         pass
 
 
-def stream_method(rpc: Rpc[D]) -> StreamMethod:
+def stream_method[D: Document](rpc: Rpc[D]) -> StreamMethod:
     """Return the method of one of actd's own RPCs. Learners serve them too, because they concern one member."""
     return StreamMethod(rpc.number, rpc.service, rpc.name, at_learner=AtLearner.ALWAYS)
 
 
-def with_request(model: type[D], start: Callable[[Stream, D], StreamHandler]) -> Opener:
+def with_request[D: Document](model: type[D], start: Callable[[Stream, D], StreamHandler]) -> Opener:
     """Return an opener that waits for the request of one of actd's own RPCs, and passes it to `start`."""
     return lambda stream, _now: _DocumentStream(stream, model, start)
 
 
-class _DocumentStream(ServerStream, Generic[D]):
+class _DocumentStream[D: Document](ServerStream):
     """One stream, with its service once the request is there."""
 
     def __init__(self, stream: Stream, model: type[D], start: Callable[[Stream, D], StreamHandler]) -> None:

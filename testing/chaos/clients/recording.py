@@ -7,7 +7,7 @@ Invariant: every call has a record, and the outcome of a record is set once.
 import random
 import threading
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -19,7 +19,6 @@ from testing.chaos.verdict.call_records import History, Record
 
 PAUSE_AFTER_FAILURE_S: Final = 0.2
 """Without this pause, a partition would fill the history with failed calls."""
-M = TypeVar("M", bound=Message)
 
 
 class ChaosClient:
@@ -82,7 +81,7 @@ class ChaosClient:
             self._stopping.wait(self._pause_s)
         return answer
 
-    def call(self, workload: str, request: Message, answer: type[M], **note: object) -> M | None:
+    def call[M: Message](self, workload: str, request: Message, answer: type[M], **note: object) -> M | None:
         """Make a call and return the response, or None if it failed."""
         record = self.record(workload, request, CALL_TIMEOUT_S, **note)
         assert record.response is None or isinstance(record.response, answer), f"{record} is no {answer.__name__}"

@@ -18,7 +18,7 @@ class HostPauseMonitor:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="host-pause-monitor", daemon=True)
 
-    def __enter__(self) -> "HostPauseMonitor":
+    def __enter__(self) -> HostPauseMonitor:
         self._thread.start()
         return self
 

@@ -179,7 +179,7 @@ class Replay:
         response.alarms.append(AlarmMember(memberID=request.memberID, alarm=request.alarm))
         return response
 
-    def check_read(self, call: Call, min_positions: "MinPositions") -> None:
+    def check_read(self, call: Call, min_positions: MinPositions) -> None:
         _check_read(call, self, min_positions)
 
     def check_written(self, call: Call, expected: Any) -> None:

@@ -52,7 +52,7 @@ class LogImage:
         """Return whether the entry is in the log, or was cut off at its beginning."""
         return index <= self.base or self.terms.get(index) == term
 
-    def copy(self) -> "LogImage":
+    def copy(self) -> LogImage:
         return LogImage(self.base, self.last, dict(self.terms), self.hard_state)
 
 

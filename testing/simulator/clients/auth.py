@@ -56,7 +56,7 @@ class SimPasswords:
 class GatewayStep:
     """Carries an `AuthCall` through a gateway's mailbox, in place of a `Call`."""
 
-    def __init__(self, call: "AuthCall") -> None:
+    def __init__(self, call: AuthCall) -> None:
         self.call = call
         self.client = call.client.number
 
@@ -64,7 +64,7 @@ class GatewayStep:
 class AuthCall:
     """One request of a client, with the code of its response if there was one."""
 
-    def __init__(self, call_id: int, client: "AuthClient", name: str, body: bytes, credentials: Credentials) -> None:
+    def __init__(self, call_id: int, client: AuthClient, name: str, body: bytes, credentials: Credentials) -> None:
         self.call_id = call_id
         self.client = client
         self.name = name

@@ -58,7 +58,7 @@ class Crowd:
                 world.counts["bursts"] += 1
         world.at(world.now_us + self._rng.randrange(1, world.config.raft.election_timeout_ms * 500), self.act)
 
-    def _call(self, node: SimNode, message: ProtoMessage | V2Read) -> "_Caller":
+    def _call(self, node: SimNode, message: ProtoMessage | V2Read) -> _Caller:
         self._calls += 1
         caller = _Caller(self._world, FIRST_CLIENT + self._calls, self._rng)
         caller.call(node, _request(message, b"%d" % self._calls))

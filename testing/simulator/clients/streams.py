@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from actors.gateway.core.methods import StreamMethod
 from actors.gateway.core.streams import StreamHead
@@ -34,7 +34,7 @@ class GatewayStep:
 class StreamActorFactory(ProductionActorFactory):
     """The production actors, with gateways that also serve clients with streams."""
 
-    def __init__(self, config: ClusterConfig, stream_clients: "StreamClients[Any]") -> None:
+    def __init__(self, config: ClusterConfig, stream_clients: StreamClients[Any]) -> None:
         super().__init__(config)
         self.stream_clients = stream_clients
 
@@ -55,7 +55,7 @@ class StreamClient(ABC):
     head = StreamHead()
     read_us_choices: tuple[int, ...] = (100, 2_000, 100_000)
 
-    def __init__(self, stream_clients: "StreamClients[Any]", world: World, number: int, rng: random.Random) -> None:
+    def __init__(self, stream_clients: StreamClients[Any], world: World, number: int, rng: random.Random) -> None:
         self._stream_clients = stream_clients
         self._world = world
         self._number = number
@@ -195,10 +195,7 @@ class StreamClient(ABC):
         self.on_message(body)
 
 
-Client = TypeVar("Client", bound=StreamClient)
-
-
-class StreamClients(Generic[Client]):
+class StreamClients[Client: StreamClient]:
     """All clients of one kind."""
 
     def __init__(self, client: type[Client], count: int) -> None:

@@ -210,7 +210,7 @@ class V2WaitClient(StreamClient):
     method = V2_WAIT
 
     def __init__(
-        self, stream_clients: "StreamClients[V2WaitClient]", world: World, number: int, rng: random.Random
+        self, stream_clients: StreamClients[V2WaitClient], world: World, number: int, rng: random.Random
     ) -> None:
         super().__init__(stream_clients, world, number, rng)
         self.records: list[V2WaitRecord] = []

@@ -33,7 +33,7 @@ class WatchClient(StreamClient):
     prefix_end = PREFIX_END
 
     def __init__(
-        self, stream_clients: "StreamClients[WatchClient]", world: World, number: int, rng: random.Random
+        self, stream_clients: StreamClients[WatchClient], world: World, number: int, rng: random.Random
     ) -> None:
         super().__init__(stream_clients, world, number, rng)
         self.records: list[WatchRecord] = []

@@ -40,21 +40,21 @@ class Caller(Protocol):
 class RunObserver:
     """Receives the events of a run; does nothing with those that a subclass ignores."""
 
-    def event(self, world: "SimCluster", node: str, actor: str, what: str) -> None:
+    def event(self, world: SimCluster, node: str, actor: str, what: str) -> None:
         """Receive an event that is no message: a fault, a start, a client's call."""
 
-    def message(self, world: "SimCluster", process: Process, message: Message) -> None:
+    def message(self, world: SimCluster, process: Process, message: Message) -> None:
         """Receive a message that is being handled."""
 
-    def log(self, world: "SimCluster", process: Process, effect: Log) -> None:
+    def log(self, world: SimCluster, process: Process, effect: Log) -> None:
         """Receive a log event."""
 
     def sent(
-        self, world: "SimCluster", process: Process, effect: SendPeer, leave_us: int, arrivals_us: list[int]
+        self, world: SimCluster, process: Process, effect: SendPeer, leave_us: int, arrivals_us: list[int]
     ) -> None:
         """Receive a message to another member, with the times at which it will arrive: none if it is lost."""
 
-    def turn_ended(self, world: "SimCluster", process: Process) -> None:
+    def turn_ended(self, world: SimCluster, process: Process) -> None:
         """Note that an actor has handled its messages."""
 
 

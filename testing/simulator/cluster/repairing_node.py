@@ -185,7 +185,7 @@ class RepairingNode:
         try:
             repair.note_log(node.faulty_disk, node.faulty_disk)
             repair.set_aside(node.faulty_disk, world.now_us // 1_000_000, supersedes=node.memory.has_caught_up)
-        except (PowerCut, DiskFailed):
+        except PowerCut, DiskFailed:
             world.counts["repair_interrupted"] += 1
             node.lose_power("mid_repair")
             return

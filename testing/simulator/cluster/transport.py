@@ -70,7 +70,7 @@ class Transport:
     def begin_turn(self, now: Millis) -> None:
         self._loop.now = now
 
-    def receive(self, client: int, request: "Callable[[Connection], None]") -> None:
+    def receive(self, client: int, request: Callable[[Connection], None]) -> None:
         """Let the connection of `client` handle a request: now, or in a later turn if this one's slice is over."""
         connection = self._connections.get(client)
         if connection is None:
@@ -125,7 +125,7 @@ class Connection:
 
     # --- requests ----------------------------------------------------------------------------------
 
-    def receive(self, request: "Callable[[Connection], None]") -> None:
+    def receive(self, request: Callable[[Connection], None]) -> None:
         self._unread.append(request)
         if len(self._unread) == 1:
             self._dispatcher.receive_in_pieces(self)

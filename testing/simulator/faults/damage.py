@@ -241,7 +241,7 @@ class DamageInjector:
             wal = Wal.open(
                 disk, WalOwner(world.cluster, node.member, node.store), world.config.storage.wal_segment_bytes
             )
-        except (Corruption, StartRefused):
+        except Corruption, StartRefused:
             return
         found = LogImage(
             wal.mark.index, wal.last_index, {each.index: each.term for each in wal.recovered}, wal.hard_state

@@ -41,7 +41,7 @@ class WireMessage(NamedTuple):
 class CoreMember:
     """One raft core with its disk and its store."""
 
-    def __init__(self, cluster: "CoreCluster", member: MemberId) -> None:
+    def __init__(self, cluster: CoreCluster, member: MemberId) -> None:
         self.cluster = cluster
         self.member = member
         self.name = f"n{member}"
@@ -66,7 +66,7 @@ class CoreMember:
         return self.name
 
     @property
-    def node(self) -> "CoreMember":
+    def node(self) -> CoreMember:
         """For the rules, a member is both a process and its node."""
         return self
 
@@ -167,7 +167,7 @@ class CoreMember:
         if mark is not None:
             self._write(mark)
 
-    def install_from(self, donor: "CoreMember") -> bool:
+    def install_from(self, donor: CoreMember) -> bool:
         """Install the donor's store as a snapshot; return False if this member does not need it."""
         index = donor.applied_index
         entry_term = donor.core.log.term_at(index)

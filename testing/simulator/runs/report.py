@@ -69,7 +69,7 @@ class Report:
         return json.dumps(fields)
 
     @classmethod
-    def from_json(cls, line: str) -> "Report":
+    def from_json(cls, line: str) -> Report:
         fields = json.loads(line)
         if fields["failure"] is not None:
             fields["failure"] = SimulationFailed(*fields["failure"])

@@ -45,7 +45,7 @@ def run_watch_seed(seed: int, options: Options | None = None, *, show: Show | No
     return report
 
 
-def serve_watchers(world: World, watchers: "StreamClients[Any]", is_idle: Callable[[], bool] = lambda: True) -> None:
+def serve_watchers(world: World, watchers: StreamClients[Any], is_idle: Callable[[], bool] = lambda: True) -> None:
     """Wait until the cluster `is_idle`, and every client has a watch and has read all its events.
 
     Raises:
@@ -66,7 +66,7 @@ def serve_watchers(world: World, watchers: "StreamClients[Any]", is_idle: Callab
         watcher.mark_complete()
 
 
-def check_watchers(watchers: "StreamClients[Any]", replay: Replay) -> int:
+def check_watchers(watchers: StreamClients[Any], replay: Replay) -> int:
     """Check the responses of all watch clients against the log; return the number of their events."""
     changes = Changes(events_of(replay.model.past), lambda _response: replay.model.compacted)
     records = [record for watcher in watchers.clients for record in watcher.records]

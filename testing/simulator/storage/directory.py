@@ -38,7 +38,7 @@ class Directory:
         disk.replace_files(self.files)
         return disk
 
-    def open_log(self, disk: SimDisk) -> "closing[Wal]":
+    def open_log(self, disk: SimDisk) -> closing[Wal]:
         return closing(Wal.open(disk, WalOwner(self.cluster, self.member, self.store), SEGMENT_BYTES))
 
     def contents(self) -> bytes:
@@ -48,9 +48,7 @@ class Directory:
             images = [self.files.get(f"{store}/{IMAGE}") or b"" for store in stores]
             return b"".join([*images, *(entry.data for entry in wal.recovered)])
 
-    def forced(
-        self, bits: int, unix_ms: int, fork_urls: tuple[str, ...] = (), *, in_place: bool = False
-    ) -> "Directory":
+    def forced(self, bits: int, unix_ms: int, fork_urls: tuple[str, ...] = (), *, in_place: bool = False) -> Directory:
         """Return the directory after `--force-new-cluster`, or after `actd fork` at these peer URLs."""
         disk = self.disk()
         with self.open_log(disk) as wal:
@@ -71,7 +69,7 @@ class Directory:
         memory = Memory(configuration.lineage[-1].id, former_urls=connect_urls(tuple(former)))
         return replace(self, files=disk.files(), initial_members=members, memory=memory)
 
-    def restored(self, founding: InitialCluster, member: MemberId, bits: int, unix_ms: int) -> "Directory | None":
+    def restored(self, founding: InitialCluster, member: MemberId, bits: int, unix_ms: int) -> Directory | None:
         """Return what `actd restore` makes of a backup of this store; None if it has no timeline on disk yet."""
         engine = SimEngine(self.disk(), STORE_DIR)
         state, parent = unpack_state(engine.get(STATE_KEY)), unpack_lineage(engine.get(LINEAGE_KEY))

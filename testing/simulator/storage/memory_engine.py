@@ -219,7 +219,7 @@ class _Scan:
         self._values = values
         self._position = 0
 
-    def __iter__(self) -> "_Scan":
+    def __iter__(self) -> _Scan:
         return self
 
     def __next__(self) -> tuple[bytes, bytes]:

@@ -65,7 +65,7 @@ def _resize(content: bytearray, size: int) -> None:
 class SimFile:
     """One open file; see `storage.engine.disk.DiskFile`."""
 
-    def __init__(self, disk: "SimDisk", path: str, inode: Inode) -> None:
+    def __init__(self, disk: SimDisk, path: str, inode: Inode) -> None:
         self._disk = disk
         self._path = path
         self._inode = inode

@@ -354,7 +354,7 @@ def test_client_works_in_parent_and_child_after_fork(node: SingleNode) -> None:
     program = f"""
 import os, warnings
 from actd import Client, calls
-# Since 3.12 Python warns of every fork beside a thread, whether or not the child uses the thread's locks.
+# Python warns of every fork beside a thread, whether or not the child uses the thread's locks.
 warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 client = Client({node.endpoint!r}, timeout_s=10)
 client.put("before", "x")

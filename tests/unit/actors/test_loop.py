@@ -160,7 +160,7 @@ def restored_collector() -> Iterator[None]:
 
 
 @pytest.fixture
-def make_harness(request: pytest.FixtureRequest, sockets: SocketPoller) -> Iterator["MakeHarness"]:
+def make_harness(request: pytest.FixtureRequest, sockets: SocketPoller) -> Iterator[MakeHarness]:
     """Makes `LoopHarness` objects in a node's directory."""
     for needed in ("node_dir", "restored_collector"):
         request.getfixturevalue(needed)

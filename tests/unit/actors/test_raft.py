@@ -3,7 +3,7 @@
 import random
 from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -32,7 +32,6 @@ from raft.roles import Role
 N1, N2, N3 = MemberId(1), MemberId(2), MemberId(3)
 STORES = {N1: StoreId(101), N2: StoreId(102), N3: StoreId(103)}
 NO_MARK = LogMark(Index(0), Term(0), b"", "")
-M = TypeVar("M", bound=Message)
 
 
 class RaftDriver:
@@ -152,14 +151,14 @@ class RaftDriver:
     def forget(self) -> None:
         self.effects = []
 
-    def sent(self, kind: type[M], to: str | None = None) -> list[M]:
+    def sent[M: Message](self, kind: type[M], to: str | None = None) -> list[M]:
         return [
             effect.message
             for effect in self.effects
             if isinstance(effect, Send) and isinstance(effect.message, kind) and to in (None, effect.to)
         ]
 
-    def to_peers(self, kind: type[M]) -> list[tuple[MemberId, M]]:
+    def to_peers[M: Message](self, kind: type[M]) -> list[tuple[MemberId, M]]:
         found = []
         for effect in self.effects:
             if isinstance(effect, SendPeer):

@@ -11,6 +11,7 @@ import threading
 import traceback
 import zipfile
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -29,7 +30,7 @@ from test_archive import KEY, World, hash_of
 from actors.supervisor import backup_check
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
-from backup.archive import JSON_BYTES_MAX, Archive, FileDamaged, clusters_of, zstd
+from backup.archive import JSON_BYTES_MAX, Archive, FileDamaged, clusters_of
 from backup.bucket import Directory, ObjectStore
 from backup.catalog import ArchiveError, Target, point_text
 from backup.succession import claim_founding

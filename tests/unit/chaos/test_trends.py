@@ -11,7 +11,7 @@ TOLERANCE = Tolerance(0.05, 1.0)
 HOUR = range(0, 3600, 10)
 
 
-def series(value: "float", *, slope: float = 0.0, noise: float = 0.0, warm_up: float = 0.0, seed: int = 1) -> Series:
+def series(value: float, *, slope: float = 0.0, noise: float = 0.0, warm_up: float = 0.0, seed: int = 1) -> Series:
     """Return an hour of values: a level, its growth in the hour, noise, and a warm-up that decays."""
     rng = random.Random(seed)
     return [(at, value + slope * at / 3600 + rng.gauss(0, noise) - warm_up * math.exp(-at / 300)) for at in HOUR]

@@ -33,7 +33,7 @@ def pair(key: str, value: str, mod: int, *, create: int = 0, version: int = 1) -
 class Call:
     """A call that has begun; it ends once or never."""
 
-    def __init__(self, builder: "HistoryBuilder", client: str, request: Any) -> None:
+    def __init__(self, builder: HistoryBuilder, client: str, request: Any) -> None:
         self._builder = builder
         self._client = client
         self.request = request

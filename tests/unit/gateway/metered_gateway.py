@@ -167,7 +167,7 @@ class MeteredGateway:
     def flush(self) -> None:
         """Do nothing: `mark_dirty` only has to start a turn."""
 
-    def turns(self, client: "Client") -> Iterator[int]:
+    def turns(self, client: Client) -> Iterator[int]:
         """Yield the function calls of each turn until the gateway has processed all that the client sends."""
         quiet = 0
         for _ in range(TURNS_MAX):
@@ -224,7 +224,7 @@ class Client:
             pass
         return bool(received or sent)
 
-    def _talk_zmq(self, dealer: "zmq.Socket[bytes]") -> bool:
+    def _talk_zmq(self, dealer: zmq.Socket[bytes]) -> bool:
         """Do the same over ZeroMQ, which sends in its own threads; the reply to a last hello shows that all arrived."""
         piece = next(self._pieces, None)
         if piece is not None:

@@ -143,7 +143,7 @@ class Peer:
         self.parser.reply = b""
         return self.parser.feed(frame)
 
-    def initiate(self, transient: bytes = b"", server: bytes = b"") -> "Peer":
+    def initiate(self, transient: bytes = b"", server: bytes = b"") -> Peer:
         vouched = (transient or bytes(self.transient.public_key)) + (server or self.server.public)
         vouch = Box(self.permanent, self.server_transient).encrypt(vouched, b"VOUCH---" + bytes(16))[8:]
         self.send(b"\x08INITIATE" + self.cookie, b"INITIATE", 2, bytes(self.permanent.public_key) + vouch)

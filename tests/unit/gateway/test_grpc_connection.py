@@ -40,7 +40,7 @@ def put(key: bytes, value: bytes = b"") -> bytes:
     return rpc.PutRequest(key=key, value=value).SerializeToString()
 
 
-def refused(call: "grpc.Call | grpc.RpcError") -> tuple[grpc.StatusCode, str]:
+def refused(call: grpc.Call | grpc.RpcError) -> tuple[grpc.StatusCode, str]:
     """Return status and text of a call that failed."""
     return call.code(), call.details()
 

@@ -67,7 +67,7 @@ class RequestStream:
             self._closed = True
             self._changed.notify()
 
-    def __iter__(self) -> "RequestStream":
+    def __iter__(self) -> RequestStream:
         return self
 
     def __next__(self) -> bytes:

@@ -56,7 +56,7 @@ def test_damaged_blocks_are_decoded_or_refused_as_by_the_library() -> None:
             block[random.randrange(random.choice([12, len(block)]))] = random.randrange(256)
             try:
                 expected = [bytes(part) for field in plain.decode(bytes(block), raw=True) for part in field]
-            except (HPACKError, IndexError):
+            except HPACKError, IndexError:
                 with pytest.raises(Http2ConnectionError):
                     decoder.decode(bytes(block))
                 refused += 1

@@ -37,7 +37,7 @@ class Saver:
         gateway.streams.open(call_id, SNAPSHOT, StreamHead(), NOW)
         gateway.streams.message(call_id, b"", NOW)
 
-    def run(self) -> "Saver":
+    def run(self) -> Saver:
         """Run turns until there are no more messages."""
         while True:
             effects = [effect for effect in self.gateway.end_turn(NOW) if isinstance(effect, Send)]

@@ -472,7 +472,7 @@ def test_openssl_commands_in_documentation_work(tmp_path: Path) -> None:
         client_cert_auth=True,
     )
     context = ssl.create_default_context(cafile=tmp_path / "ca.pem")
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # as in `ssl.create_default_context`
     context.load_cert_chain(tmp_path / "alice.pem", tmp_path / "alice-key.pem")
     with echo_gateway(tls=config) as gateway:
         assert page(gateway, context) == 200

@@ -20,7 +20,7 @@ from actors.gateway.services.usage.subject import keys_of
 from actors.gateway.services.usage.viewer import Viewer
 from actors.runtime.effects import Log, Send
 from protocol.documents.cluster import MARK_SPARE, Spare
-from protocol.documents.rpc import D, Document, Rpc, decode, encode
+from protocol.documents.rpc import Document, Rpc, decode, encode
 from protocol.documents.usage import (
     DISK_USAGE,
     OTHERS,
@@ -88,7 +88,7 @@ class Node:
                 answer = (apply_batch if isinstance(batch, ProposeBatch) else serve_reads)(self.store, batch)
                 tell(self.core, "applier", answer, self.now)
 
-    def open(self, call: Rpc[D], request: Document, credentials: Credentials | None = None) -> Stream:
+    def open[D: Document](self, call: Rpc[D], request: Document, credentials: Credentials | None = None) -> Stream:
         self._call_id += 1
         streams, now = self.core.streams, Millis(self.now)
         head = StreamHead(credentials=credentials or client("10.9.9.9"))
@@ -97,7 +97,7 @@ class Node:
         streams.message(self._call_id, encode(request), now)
         return stream
 
-    def result(self, stream: Stream, model: type[D]) -> D:
+    def result[D: Document](self, stream: Stream, model: type[D]) -> D:
         """Let time pass until a stream ends; return its last document."""
         self.turn()
         while stream.outcome is None:

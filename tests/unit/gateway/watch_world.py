@@ -71,7 +71,7 @@ class RequestedWatcher(NamedTuple):
 class WatchClient:
     """A client with one stream, which checks each response against the model."""
 
-    def __init__(self, world: "WatchWorld", call_id: int) -> None:
+    def __init__(self, world: WatchWorld, call_id: int) -> None:
         self.world = world
         self.call_id = call_id
         self.responses: list[rpc.WatchResponse] = []

@@ -14,7 +14,7 @@ import typer
 from programs import need
 
 from protocol.errors import NodeError
-from tools import check, newest_python
+from tools import check
 
 
 @pytest.fixture(scope="module")
@@ -175,16 +175,3 @@ def test_record_with_a_merge_conflict_names_its_line(tmp_path: Path) -> None:
     (tmp_path / check.RECORD_FILE).write_text("\n<<<<<<< HEAD\n")
     with pytest.raises(NodeError, match=r"checks\.toml: .*line 2.*; correct that line, or delete it"):
         check.Record(tmp_path).read()
-
-
-def test_full_run_takes_the_newest_python_or_says_what_is_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert check.parts_named(["newest"]) == [("newest Python", [newest_python.__name__])]
-    monkeypatch.setenv("PATH", str(tmp_path))
-    (tmp_path / "python3.13").touch(0o755)
-    with pytest.raises(FileNotFoundError, match=r"put python3\.14 or newer on the PATH, or micromamba"):
-        newest_python.find_or_install(tmp_path)
-    for name in ("python3.14", "python3.15"):
-        (tmp_path / name).touch(0o755)
-    assert newest_python.find_or_install(tmp_path) == tmp_path / "python3.15"

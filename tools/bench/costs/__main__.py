@@ -141,7 +141,7 @@ def measure(members: int, directory: Path) -> Costs:
             for number in range(SAMPLES):
                 request(number)
                 totals.append(counts_at_rest(directory, processes))
-            samples = [list(map(int.__sub__, column[1:], column)) for column in zip(*totals, strict=True)]
+            samples = [list(map(int.__sub__, column[1:], column, strict=False)) for column in zip(*totals, strict=True)]
             calls, turns = (round(statistics.quantiles(each)[0]) for each in samples)
             row = f"{name}, cluster of {members}"
             # The messages of several members share turns by chance. The simulator counts those (docs/turns.md).
@@ -173,7 +173,7 @@ def main(write: Annotated[bool, typer.Option("--write", help="replace the record
         with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
             found |= measure(members, Path(directory))
     if write:
-        RECORD.write_text(HEADER + "".join(map(line_of, found, found.values())))
+        RECORD.write_text(HEADER + "".join(map(line_of, found, found.values(), strict=True)))
     elif lines := deviations(tomllib.loads(RECORD.read_text()), found):
         raise BenchFailed(
             "\n".join([*lines, "if the machine was idle and the change is meant, record it with --write"])

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from actors.gateway.apis.asgi import (
     HOLDER,
@@ -78,8 +78,6 @@ _METADATA: Final = b"grpc-metadata-"
 _NAME_IGNORED: Final = (
     b"CommonName of client sending a request against gateway will be ignored and not used as expected\n"
 )
-
-T = TypeVar("T")
 
 
 def _error_text(fault: GrpcError) -> str:
@@ -235,7 +233,7 @@ class JsonGateway:
             self._is_busy = True
             self._turns.popleft().set()
 
-    async def run(self, steps: Generator[None, None, T]) -> T:
+    async def run[T](self, steps: Generator[None, None, T]) -> T:
         """Return the result of a generator that runs over as many turns of the loop as it needs."""
         while True:
             async with self._time_slice():
@@ -357,7 +355,7 @@ class _StreamExchange:
         finally:
             self._holder.kept_bytes -= held
 
-    def _submit_values(self, values: JsonSplitter, piece: bytes) -> Generator[None, None, None]:
+    def _submit_values(self, values: JsonSplitter, piece: bytes) -> Generator[None]:
         """Pass on, in steps, the messages that are complete with this piece."""
         for at in range(0, len(piece), SPLIT_BYTES):
             for value in values.feed(piece[at : at + SPLIT_BYTES]):

@@ -110,7 +110,7 @@ def _read_bytes(name: str, item: Any) -> bytes:
                 raise _invalid_value(f"invalid value for bytes field {name}", item)
             text += "=" * (-len(text) % 4)
         return binascii.a2b_base64(text, strict_mode=True) if text else b""
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         raise _invalid_value(f"invalid value for bytes field {name}", item) from None
 
 

@@ -94,7 +94,7 @@ def read_processes(pids: list[int]) -> list[tuple[str, dict[str, str], float]]:
             started_ticks = started_ticks or int(fields[19])
             resident += _shared_bytes(pid)
             descriptors += sum(1 for _ in Path(f"/proc/{pid}/fd").iterdir())
-        except (OSError, IndexError, ValueError):
+        except OSError, IndexError, ValueError:
             continue
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     metrics = {

@@ -9,7 +9,7 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.datastructures import QueryParams
@@ -23,12 +23,11 @@ OPENAPI: Final = Path(__file__).with_name("openapi.json")
 """The OpenAPI description of the JSON gateway; created by `tools.generate.openapi`."""
 PAUSE_FACTOR: Final = 4
 """After an expensive page, the pause before the next is this many times as long as its creation took."""
-T = TypeVar("T")
 Page = Callable[[str, QueryParams], Awaitable[tuple[int, bytes]]]
 """Gets the path and the query of a GET, and returns the status and the body of its response."""
 
 
-class SharedPage(Generic[T]):
+class SharedPage[T]:
     """A page that is much more expensive than a request: it is created once for all requests that wait for it."""
 
     def __init__(self, make: Callable[[], Awaitable[T]]) -> None:

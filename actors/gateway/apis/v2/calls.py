@@ -106,6 +106,6 @@ def _name_and_password(field: bytes) -> tuple[str, str]:
         return "", ""
     try:
         name, colon, password = b64decode(field[len(_BASIC) :], validate=True).decode().partition(":")
-    except (Base64Error, ValueError):
+    except Base64Error, ValueError:
         return "", ""
     return (name, password) if colon else ("", "")

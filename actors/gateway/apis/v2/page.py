@@ -133,7 +133,7 @@ class PageRequest:
         try:
             value = json.loads(self.body)
             json_text(value).encode()  # Texts with half a surrogate pair cannot be sent on.
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             value = None
         if not isinstance(value, dict):
             raise invalid_json()

@@ -192,7 +192,7 @@ class Authenticator(NamedTuple):
     """None if this node has no private key and can only verify tokens."""
 
     @classmethod
-    def of(cls, config: AuthConfig) -> "Authenticator":
+    def of(cls, config: AuthConfig) -> Authenticator:
         """Return the authenticator that the configuration describes.
 
         Raises:

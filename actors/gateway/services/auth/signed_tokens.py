@@ -114,7 +114,7 @@ class SignedTokens:
             user.encode()
             identity = Identity(user, int(revision))
             not_before_s, expires_at_s = float(claims.get("nbf", 0)), float(claims.get("exp", "inf"))
-        except (jwt.PyJWTError, KeyError, ValueError, OverflowError, TypeError):
+        except jwt.PyJWTError, KeyError, ValueError, OverflowError, TypeError:
             return None
         verified = _Verified(identity, expires_at_s, not_before_s, claims.get("password_id"))
         return verified if 0 <= identity.revision < 1 << 63 else None

@@ -14,7 +14,7 @@ Invariant: applying a request does not need these checks again.
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable
 from itertools import repeat
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from actors.gateway.core.methods import Lookup
 from protocol.errors import ClientError, ErrorCode
@@ -26,7 +26,6 @@ KeyRange = tuple[bytes, bytes]
 
 OPERATIONS_PER_STEP: Final = 1000
 """Operations of a txn that are checked in one step, which takes one or two milliseconds."""
-T = TypeVar("T")
 
 
 class _Keys:
@@ -38,7 +37,7 @@ class _Keys:
         self.lists = [sorted(keys)]
         self.count = len(self.lists[0])
 
-    def add(self, other: "_Keys") -> None:
+    def add(self, other: _Keys) -> None:
         """Add the keys of another set, which must not be used afterwards."""
         lists = self.lists
         for keys in other.lists:
@@ -78,11 +77,11 @@ class Writes:
     def __len__(self) -> int:
         return self._first.count
 
-    def overlap_puts(self, later: "Writes") -> bool:
+    def overlap_puts(self, later: Writes) -> bool:
         """Return whether a put in `later` has a key that is written here."""
         return _pairs(self._first, later._puts) > _pairs(self._ends, later._puts)
 
-    def merge(self, other: "Writes") -> "Writes":
+    def merge(self, other: Writes) -> Writes:
         """Return the union of both; neither must be used afterwards."""
         larger, smaller = (self, other) if self._first.count >= other._first.count else (other, self)
         larger._puts.add(smaller._puts)
@@ -148,7 +147,7 @@ class TxnCheckResult(NamedTuple):
     """Its compares and operations, with those of nested txns."""
 
 
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """A check that pauses after about `OPERATIONS_PER_STEP` operations and returns its result at the end."""
 
 

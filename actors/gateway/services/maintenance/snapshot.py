@@ -47,7 +47,7 @@ class SnapshotService:
         core.handlers.add(ExportFailed, self._on_failed)
         core.on_restart.append(self._on_restart)
 
-    def begin(self, stream: "_SnapshotStream") -> str | None:
+    def begin(self, stream: _SnapshotStream) -> str | None:
         """Request an export; return its name, or None if there are `STREAMS_MAX` already."""
         if len(self._streams) >= STREAMS_MAX:
             return None

@@ -29,7 +29,7 @@ DISK_USAGE_METHOD: Final = stream_method(DISK_USAGE)
 PROGRESS_INTERVAL_MS: Final = 500
 _COUNT: Final = internal("Usage.Count", serializable(ReadKind.RANGE), at_learner=AtLearner.ALWAYS)
 _MEASURE: Final = internal("Usage.Measure", serializable(ReadKind.SIZES), at_learner=AtLearner.ALWAYS)
-_Reads = Generator[tuple[Method, bytes], bytes, None]
+_Reads = Generator[tuple[Method, bytes], bytes]
 """Yields requests to the store, and gets their responses."""
 
 

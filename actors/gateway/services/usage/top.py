@@ -60,7 +60,7 @@ def prefixes_of(key: bytes, below: bytes) -> tuple[bytes, bytes]:
 
 def _add(table: dict[str, Counts], name: str, counts: Counts) -> None:
     known = table.get(name)
-    table[name] = counts if known is None else list(map(operator.add, known, counts))
+    table[name] = counts if known is None else list(map(operator.add, known, counts, strict=True))
 
 
 class _Window:

@@ -11,7 +11,7 @@ Invariant: past `ENCODED_COST_MAX`, only clients that have used less than an equ
 """
 
 from array import array
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from actors.gateway.core.sharing import Holder, Path
 from actors.gateway.core.spools import ClientSpools
@@ -28,7 +28,6 @@ BYTES_PER_COST: Final = 512
 
 RESPONSES_MAX: Final = 8
 """Different responses of one pass over the revision. Each can be as large as the store."""
-Watcher = TypeVar("Watcher")
 
 
 class Delivery:
@@ -72,7 +71,7 @@ class Delivery:
         return chunks
 
 
-class Response(Generic[Watcher]):
+class Response[Watcher]:
     """The response for the watchers of one range with the same options."""
 
     def __init__(self) -> None:
@@ -83,7 +82,7 @@ class Response(Generic[Watcher]):
         self.failure = ErrorCode.OK
 
 
-class LargeRevision(Generic[Watcher]):
+class LargeRevision[Watcher]:
     """Collects the responses for revision `main`."""
 
     def __init__(self, main: int, spools: ClientSpools) -> None:

@@ -80,18 +80,18 @@ class Owner(Protocol):
     """The stream a watcher belongs to."""
 
     stream: Stream
-    behind: "dict[Watcher, None]"
+    behind: dict[Watcher, None]
     """Its watchers that wait until the stream is writable."""
-    lagging: "dict[Watcher, None]"
+    lagging: dict[Watcher, None]
     """Its watchers that may not be up to date; all others are."""
 
-    def send_events(self, watcher: "Watcher", chunk: Chunk) -> None: ...
+    def send_events(self, watcher: Watcher, chunk: Chunk) -> None: ...
 
-    def cancel_compacted(self, watcher: "Watcher", compacted: int) -> None:
+    def cancel_compacted(self, watcher: Watcher, compacted: int) -> None:
         """Cancel a watcher whose next events are compacted."""
         ...
 
-    def cancel(self, watcher: "Watcher", code: ErrorCode) -> None:
+    def cancel(self, watcher: Watcher, code: ErrorCode) -> None:
         """Cancel a watcher that has lost its place, or whose next events cannot be read."""
         ...
 

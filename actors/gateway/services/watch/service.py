@@ -216,7 +216,7 @@ class WatchService:
         metrics.gauge("etcd_debugging_mvcc_slow_watcher_total", self.hub.slow)
         metrics.counters["etcd_debugging_mvcc_events_total"] = self.hub.delivered
 
-    def resume_later(self, stream: "WatchStream") -> None:
+    def resume_later(self, stream: WatchStream) -> None:
         """Have `stream.resume` called when it is its holder's turn."""
         self._resuming.append(stream.stream.head.credentials.holder.path, stream)
         self._resumption.plan()

@@ -59,7 +59,7 @@ class GrpcRequestHead:
         self.call_counts = CallCounts()
         """The counters of the client library's version."""
 
-    def with_timeout(self, timeout: bytes) -> "GrpcRequestHead":
+    def with_timeout(self, timeout: bytes) -> GrpcRequestHead:
         if not self.is_grpc or self.refusal is not None:
             return self
         head = GrpcRequestHead()

@@ -38,7 +38,7 @@ class Http1Socket:
         holder: Holder,
         app: AsgiApp,
         stall_ms_max: int,
-        on_lost: Callable[["Http1Socket"], None],
+        on_lost: Callable[[Http1Socket], None],
     ) -> None:
         """`on_lost` is called when the socket is closed."""
         self.holder = holder

@@ -85,7 +85,7 @@ def with_websockets(app: AsgiApp, holder: Holder) -> AsgiApp:
         try:
             await receive()  # the handshake
             await app(websocket.request(), websocket.receive, websocket.send)
-        except (asyncio.CancelledError, SpoolUnreadable):
+        except asyncio.CancelledError, SpoolUnreadable:
             pass  # uvicorn would log them as errors
         except OSError:
             raise  # uvicorn's way to say that the client is gone

@@ -32,7 +32,7 @@ _NOT_IN_HTTP2: Final = (b"connection", b"keep-alive", b"proxy-connection", b"tra
 class _Exchange:
     """One request and its response."""
 
-    def __init__(self, bridge: "AsgiBridge", stream_id: int, head: RequestHead) -> None:
+    def __init__(self, bridge: AsgiBridge, stream_id: int, head: RequestHead) -> None:
         self.bridge = bridge
         self.stream_id = stream_id
         self.head = head
@@ -68,7 +68,7 @@ class PageQueue:
             exchange.task = asyncio.create_task(exchange.bridge.serve(exchange))
             exchange.task.add_done_callback(partial(self._on_done, exchange))
 
-    def _on_done(self, exchange: _Exchange, _task: "asyncio.Task[None]") -> None:
+    def _on_done(self, exchange: _Exchange, _task: asyncio.Task[None]) -> None:
         self.forget(exchange)
         self.release(exchange)
 

@@ -61,7 +61,7 @@ class RequestHead:
         """The head that this one repeats with `timeout`, a grpc-timeout that is not among the `fields`."""
         self.timeout = b""
 
-    def with_timeout(self, timeout: bytes) -> "RequestHead":
+    def with_timeout(self, timeout: bytes) -> RequestHead:
         head = RequestHead()
         head.method, head.scheme, head.authority, head.path = self.method, self.scheme, self.authority, self.path
         head.fields, head.content_length = self.fields, self.content_length

@@ -34,7 +34,7 @@ class Http2Socket:
         shared: GrpcServerState,
         limits: Http2Limits,
         pages: PageQueue,
-        on_lost: Callable[["Http2Socket"], None],
+        on_lost: Callable[[Http2Socket], None],
     ) -> None:
         """`on_lost` is called when the socket is closed."""
         self.holder = holder

@@ -51,7 +51,7 @@ SILENT_SWEEPS_MAX: Final = 12
 class _Undetected(asyncio.Protocol):
     """A connection whose protocol is not known yet."""
 
-    def __init__(self, client_port: "ClientPort", common_name: str = "") -> None:
+    def __init__(self, client_port: ClientPort, common_name: str = "") -> None:
         self._client_port = client_port
         self._common_name = common_name
         self._data = b""

@@ -46,7 +46,7 @@ class CurveServer:
         self._metrics = metrics
         self._logged_at: dict[str, float] = {}
 
-    def new_cipher(self, address: str) -> "CurveCipher":
+    def new_cipher(self, address: str) -> CurveCipher:
         return CurveCipher(self, address)
 
     def report(self, event: str, reason: str, **fields: str) -> None:

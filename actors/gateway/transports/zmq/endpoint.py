@@ -130,7 +130,7 @@ class ZmqEndpoint:
         now = self.dispatcher.loop.time()
         return [client.describe(now) for client in self.clients]
 
-    def buffering_connections(self) -> "dict[Holder, ZmqConnection]":
+    def buffering_connections(self) -> dict[Holder, ZmqConnection]:
         return {connection.holder: connection for connection in self.connections}
 
     # --- for the connections ----------------------------------------------------------------------
@@ -152,11 +152,11 @@ class ZmqEndpoint:
         transport.set_protocol(cast("asyncio.Protocol", connection))
         connection.start()
 
-    def _evict(self, connection: "ZmqConnection") -> None:
+    def _evict(self, connection: ZmqConnection) -> None:
         self.dispatcher.core.metrics.count("actd_idle_connections_evicted_total")
         connection.abort()
 
-    def remove(self, connection: "ZmqConnection") -> None:
+    def remove(self, connection: ZmqConnection) -> None:
         del self.connections[connection]
         self._limit.release(connection)
 
@@ -392,7 +392,7 @@ class ZmqConnection:
             if self.client is not None:
                 for frame in self.client.take_frames():
                     output += self._parser.message_frame(frame)
-        except (ClientTooSlow, SpoolUnreadable):
+        except ClientTooSlow, SpoolUnreadable:
             self._drop_slow_client()
             return
         self._transport.write(b"".join(output))

@@ -6,8 +6,9 @@ const { Etcd3, EtcdAuthenticationFailedError, EtcdPermissionDeniedError } = requ
 
 async function main() {
   const [address, caFile, username, password] = process.argv.slice(2);
+  const named = address.replace('127.0.0.1', 'localhost'); // Node refuses the IP address that grpc-js gives as TLS server name
   const options = caFile
-    ? { hosts: `https://${address}`, credentials: { rootCertificate: readFileSync(caFile) }, auth: { username, password } }
+    ? { hosts: `https://${named}`, credentials: { rootCertificate: readFileSync(caFile) }, auth: { username, password } }
     : { hosts: `http://${address}` };
   const etcd = new Etcd3(options);
 

@@ -34,7 +34,7 @@ def use_every_function(client: etcd.Client) -> None:
     ):
         try:
             call()
-        except (etcd.EtcdCompareFailed, etcd.EtcdAlreadyExist, etcd.EtcdKeyNotFound):
+        except etcd.EtcdCompareFailed, etcd.EtcdAlreadyExist, etcd.EtcdKeyNotFound:
             continue
         raise AssertionError("not refused")
     node = client.read("/app/a")
