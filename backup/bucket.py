@@ -21,7 +21,7 @@ from urllib.parse import unquote
 from backup.names import FILE_BYTES_MAX, FOLDER, FORMAT_DIR, NEXT_FORMAT_DIR, NOTE, PROBE, parse
 from config.backup import url_problem
 from protocol.errors import ConfigError, DiskFailed, NodeError
-from protocol.files import publish
+from protocol.files import exists, is_dir, is_symlink, publish
 from storage.engine.disk import PosixDisk
 from storage.volumes import UNLIMITED_BYTES
 
@@ -143,7 +143,7 @@ def stale_listing(url: str) -> str:
     if isinstance(bucket, Directory):
         with suppress(OSError):
             folders = [each for below in ("", "/*", "/*/*") for each in bucket.root.glob(FORMAT_DIR + below)]
-            numbers = {each.stat().st_dev: each for each in reversed([bucket.root, *folders]) if each.exists()}
+            numbers = {each.stat().st_dev: each for each in reversed([bucket.root, *folders]) if exists(each)}
             devices = {f"{os.major(number)}:{os.minor(number)}": each for number, each in numbers.items()}
             for line in MOUNTS.read_text(errors="replace").splitlines():
                 kind = line.partition(" - ")[2].split()[0]
@@ -336,13 +336,13 @@ class Directory:
 
     def _check_root(self) -> None:
         with _failing(self.root):
-            if self.root.is_dir():
+            if is_dir(self.root):
                 self._must_exist = True
             elif self._must_exist:
                 raise DiskFailed(f"{self.root}: is no directory; mount its volume, or make it if the URL is new")
             if not self._must_exist:
                 return
-            has_files = (self.root / FORMAT_DIR).exists()  # first, because it triggers an automount
+            has_files = exists(self.root / FORMAT_DIR)  # first, because it triggers an automount
             found, mount = self.root.stat(), _mount_of(self.root)
             self._first, self._mount = self._first or found, self._mount or mount
             is_unmounted = mount != self._mount and not has_files
@@ -372,18 +372,18 @@ class Directory:
     def _top_folders(self, prefix: str) -> MutableSequence[Path]:
         self._check_root()
         # As for a member, a format's folder can be a link, and what is beside it does not matter.
-        if (self.root / FORMAT_DIR).is_symlink():
+        if is_symlink(self.root / FORMAT_DIR):
             (self.root / FORMAT_DIR).stat()  # its volume may not be mounted
         if prefix:
             return [self.root / prefix]
-        return [each for each in _children(self.root) if re.fullmatch(r"v\d+", each.name) and each.is_dir()]
+        return [each for each in _children(self.root) if re.fullmatch(r"v\d+", each.name) and is_dir(each)]
 
     def _described(self, paths: Sequence[Path]) -> dict[str, Stored | None]:
         """Return the files, and with None the folders. Pipes are left out, and so are folders of no archive."""
         found: dict[str, Stored | None] = {}
         for path in paths:
             name = str(path.relative_to(self.root))
-            is_link = path.is_symlink()
+            is_link = is_symlink(path)
             is_linked_folder = is_link and FOLDER.fullmatch(name) is not None
             try:
                 status = path.stat()
@@ -430,7 +430,7 @@ class Directory:
         self._check_root()
         path = self.root / name
         with _failing(self.root, passes=BucketFull):
-            for folder in reversed([each for each in path.parents if not each.exists()]):
+            for folder in reversed([each for each in path.parents if not exists(each)]):
                 folder.mkdir(mode=0o700, exist_ok=True)
                 _inherit_owner(folder)
                 PosixDisk(folder.parent).sync_dir(".")
@@ -480,7 +480,7 @@ def _check_mount(folder: Path, memory: Path) -> None:
     with suppress(OSError, ValueError):
         old_folder, old_point, old_inode = json.loads(memory.read_bytes())
         # In a container the mount stays, and shows a folder that its runtime has made below the host's mount point.
-        is_gone = point in Path(old_point).parents or (point == folder and not (folder / FORMAT_DIR).exists())
+        is_gone = point in Path(old_point).parents or (point == folder and not exists(folder / FORMAT_DIR))
         if old_folder == str(folder) and is_gone and old_inode != inode:
             raise DiskFailed(
                 f"{folder}: was on a volume at {old_point}; mount that again. If the backup has left it for good, "

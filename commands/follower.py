@@ -38,6 +38,7 @@ from config.flags.values import data_dir_of
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
+from protocol.files import exists
 from protocol.node import InitialCluster
 from protocol.protobuf.rpc_pb2 import AuthUserListResponse, MemberListResponse, StatusResponse
 from protocol.timeline import Origin, branched, unpack_lineage
@@ -116,7 +117,7 @@ def obstacles(node: LocalClient) -> Iterator[str]:
         yield f"actd reports `{error.strip()}`; see `actdctl doctor`"
     if 0 < status.dbSizeQuota * QUOTA_SHARE_MAX < status.dbSize:
         yield f"the store has {size_text(status.dbSize)}; restart actd's members with a higher --quota-backend-bytes"
-    if (directory := NodeDirectory(node.data_dir.absolute().parent)).unnoted.exists():
+    if exists((directory := NodeDirectory(node.data_dir.absolute().parent)).unnoted):
         for user in filter(directory.has_namesake, AuthUserListResponse.FromString(node.call("UserList")).users):
             yield f"the certificate of a deleted user works for the new {user}; run `actd rotate --grace 0s`"
     for member in MemberListResponse.FromString(node.call("MemberList")).members:
@@ -128,7 +129,7 @@ def obstacles(node: LocalClient) -> Iterator[str]:
 
 def check_room(path: Path, needed_bytes: int) -> None:
     """Raise `ConfigError` unless these bytes leave enough for a store that runs on the same volume."""
-    volume = next(each for each in (path, *path.absolute().parents) if each.exists())
+    volume = next(each for each in (path, *path.absolute().parents) if exists(each))
     if shutil.disk_usage(volume).free < needed_bytes + SPARE_BYTES:
         raise ConfigError(f"{path}: needs {size_text(needed_bytes + SPARE_BYTES)} of free space")
 
@@ -157,11 +158,11 @@ class Follower:
             except (CommandLineError, HelpRequested) as error:
                 raise ConfigError(f"{str(error) or 'these are no flags of a node'}; see `actd --help-flags`") from error
             self.data_dir = data_dir_of(self._settings)
-        self.has_data = has_identity(self.data_dir) and not (self.data_dir / RESTORING_DIR).exists()
+        self.has_data = has_identity(self.data_dir) and not exists(self.data_dir / RESTORING_DIR)
         self.is_running = self.has_data and is_locked(self.data_dir)
         if self.has_data:
             console.act_as_owner(self.data_dir.resolve())
-        if self.has_data and not self.is_running and not (self.data_dir / FEEDER_DIR).exists():
+        if self.has_data and not self.is_running and not exists(self.data_dir / FEEDER_DIR):
             raise ConfigError(f"{self.data_dir}: has data; give a new directory, or start its node if that is a copy")
         if not self.has_data:
             if not flags and not host:

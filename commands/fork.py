@@ -24,6 +24,7 @@ from config.flags.sources import CommandLineError, HelpRequested
 from config.flags.translation import plan
 from config.flags.values import data_dir_of
 from protocol.errors import ConfigError
+from protocol.files import exists
 from protocol.timeline import timeline_text
 from storage.engine.rocksdb import RocksEngine
 from storage.snapshot_dirs import STORE_DIR
@@ -34,7 +35,7 @@ app = Command("fork", __doc__)
 
 def _leave_source(path: Path, config: StorageConfig) -> None:
     """Refuse a store that follows a source: towards that, the fork would pass for its original."""
-    if (path / STORE_DIR / "CURRENT").exists():
+    if exists(path / STORE_DIR / "CURRENT"):
         with closing(RocksEngine(path, STORE_DIR, config, read_only=True)) as engine:
             if SourceStore(engine).is_following:
                 raise ConfigError(f"{path}: follows etcd or a backup; restore a file of `actd snapshot` instead")

@@ -35,6 +35,7 @@ from config.flags.values import split
 from config.loader import describe
 from protocol.entries import LogMark
 from protocol.errors import ConfigError
+from protocol.files import exists, is_file
 from protocol.urls import parse_url
 from raft.configuration import founding_configuration
 from storage.bbolt import BoltFile
@@ -153,7 +154,7 @@ def check_uncalled(peer_url: str, listens_s: float) -> None:
 
 
 def _lacks_data(node: NodeDirectory) -> bool:
-    return not node.has_data or (node.data / RESTORING_DIR).exists()
+    return not node.has_data or exists(node.data / RESTORING_DIR)
 
 
 def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: dict[str, str], restore: str) -> bool:
@@ -163,18 +164,18 @@ def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: 
     """
     own, founding = console.own_member(node, host, port), node.path / FOUNDING_FILE
     lacks_data = _lacks_data(node)
-    if node.config.exists():
-        has_failed, noted = founding.exists() and lacks_data, node.shared_flags()
+    if exists(node.config):
+        has_failed, noted = exists(founding) and lacks_data, node.shared_flags()
         if has_failed and shared != {flag: noted[flag] for flag in (*BACKUP_FLAGS, HISTORY_FLAG) if flag in noted}:
             node.config.unlink()  # such as a restore without its key
         elif others := dict(shared.items() - noted.items() - history_flags(HISTORY).items()):
             lines = " and ".join(f"`{flag}: {value}`" for flag, value in sorted(others.items()))
             raise ConfigError(f"{node.config}: exists; set {lines} there, on every member")
-    if not node.config.exists():
-        if node.data.exists() and not (founding.exists() and lacks_data):
+    if not exists(node.config):
+        if exists(node.data) and not (exists(founding) and lacks_data):
             raise ConfigError(f"{node.data}: exists, but {node.config} does not; give the new node its own --dir")
         console.check_ports(own)
-    if lacks_data and (founding.exists() or not node.config.exists()):  # also after an attempt that has failed
+    if lacks_data and (exists(founding) or not exists(node.config)):  # also after an attempt that has failed
         if (backup_url := shared.get("backup-url")) and backup_url.rstrip("/") != restore.rstrip("/"):
             check_unused(backup_url)
         elif backup_url:
@@ -183,12 +184,12 @@ def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: 
             check_uncalled(own.peer_urls[0], LISTEN_MS / 1000)
         node.path.mkdir(parents=True, exist_ok=True)
         founding.touch()
-    if founding.exists():
-        authorities = node.authorities() if node.authorities_file.exists() else Authorities.make(lifetime_s)
+    if exists(founding):
+        authorities = node.authorities() if exists(node.authorities_file) else Authorities.make(lifetime_s)
         node.create(own, [own], authorities, shared)
     elif not node.has_data:
         raise ConfigError(f"{node.path}: belongs to a cluster, but has no data; `actd start` gets it from the members")
-    return founding.exists() and lacks_data
+    return exists(founding) and lacks_data
 
 
 def finish(node: NodeDirectory) -> None:
@@ -230,16 +231,16 @@ def main(
     console.own_member(node, host, port)
     if "://" not in restore and (to != END or identity or generation):
         raise ConfigError("--to, --identity and --generation need --restore URL")
-    if restore and node.config.exists() and not founding.exists():
+    if restore and exists(node.config) and not exists(founding):
         raise ConfigError(f"{node.path}: has a node already; `actd start` runs it, and a restore needs a new --dir")
-    if restore and founding.exists() and not _lacks_data(node):
+    if restore and exists(founding) and not _lacks_data(node):
         remedy = "leave out --restore to go on with it, or move it away to restore anew"
         raise ConfigError(f"{node.data}: is of an interrupted run, whose source can have been another; {remedy}")
     shared = backup_flags(backup_url, backup_recipients) | history_flags(history)
     if "://" in restore and not backup_url:
         typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")
     source: Source | Path | None = Source(restore, to, identity, generation) if "://" in restore else None
-    if restore and source is None and not (source := Path(restore)).is_file():
+    if restore and source is None and not is_file(source := Path(restore)):
         raise ConfigError(f"{restore}: is no snapshot file, and no URL of a backup such as file:///var/backups/actd")
     if prepare(node, host, port, lifetime_s, shared, restore):
         if identity and backup_url and not backup_recipients:

@@ -23,6 +23,7 @@ from commands.pki.directory import CLIENT_PORT, NodeDirectory, listen_address
 from commands.pki.keeper import listen
 from commands.pki.port import ABOVE_CLIENT_PORT, Hello, Join, Reply, Request, ask, keeper_address, tls_context
 from protocol.errors import ConfigError
+from protocol.files import exists
 from protocol.urls import Address, parse_url
 
 WAIT_S_MAX: Final = 60.0
@@ -71,7 +72,7 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
     """Become a member, and write the node's files. `known` are the authorities that the directory has already."""
     console.check_ports(own)
     node.check_owners()
-    if node.config.exists():
+    if exists(node.config):
         node.check_renewable()  # before the cluster is changed
     offered = ask_patiently(keeper, b"", Hello()).certificates
     authority = next((each for each in offered if fingerprint(each) == token.authority), None)
@@ -90,7 +91,7 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
     assert reply.authorities is not None, "a member that accepts a token sends them"
     may_be_member = not reply.members or any(map(node.is_of, reply.members))  # without a leader there can be no list
     if node.has_data and not known:  # a member that has lost only its keys gets them back
-        trusted = node.ca("members").read_bytes() if node.ca("members").exists() else b""
+        trusted = node.ca("members").read_bytes() if exists(node.ca("members")) else b""
         if not any(each in trusted for each in offered) or not may_be_member:
             raise ConfigError(f"{node.data}: has the data of a removed member or of another cluster; move it away")
     if known:
@@ -103,7 +104,7 @@ def join(node: NodeDirectory, own: Member, keeper: Address, token: Token, known:
 def check_shared_files(node: NodeDirectory, keeper: Address) -> None:
     """Raise `ConfigError` if a list of revoked certificates or of allowed keys is only on the other machine."""
     for flag, path in node.shared_flags().items():
-        if flag.endswith(("-crl-file", "-keys-dir")) and not Path(path).exists():
+        if flag.endswith(("-crl-file", "-keys-dir")) and not exists(Path(path)):
             raise ConfigError(f"{flag}: the members use {path}; copy it from {keeper.host}, and run this command again")
 
 
@@ -134,9 +135,9 @@ def main(
             "Every user of this machine can see the token among the arguments; `- <<< TOKEN` hides it.", err=True
         )
     node = console.open_directory(node_dir)
-    is_configured = node.config.exists() and not host
+    is_configured = exists(node.config) and not host
     own = node.member() if is_configured else console.own_member(node, host or address_towards(keeper), port)
-    known = node.authorities(may_be_old=True).certificates() if node.authorities_file.exists() else []
+    known = node.authorities(may_be_old=True).certificates() if exists(node.authorities_file) else []
     # Every rotation ends the tokens, so one that fits shows that the node has missed none.
     if not (node.has_data and known) or not node.authorities(may_be_old=True).signed_ttl_s(parsed):
         join(node, own, keeper, parsed, known)

@@ -24,7 +24,7 @@ from actors.tls.x509 import (
 from commands.command import Command
 from protocol.curve import key_file_text
 from protocol.errors import ConfigError
-from protocol.files import replace_file
+from protocol.files import exists, replace_file
 
 CA_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 365
@@ -46,7 +46,7 @@ def print_written(path: Path, what: str) -> None:
 def check_writable(paths: list[Path], *, force: bool) -> None:
     """Create the directories of `paths`. Refuse to replace existing files without `force`."""
     for path in paths:
-        if path.exists() and not force:
+        if exists(path) and not force:
             raise ConfigError(f"{path} exists; use --force to replace it")
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
 
@@ -89,7 +89,7 @@ def ca(
     With one CA for both, every client could pose as a member. Do not copy ca-key.pem and peer-ca-key.pem to the nodes.
     """
     cas = {"ca": (name, "the client port"), PEER_CA: (f"{name} for members", "members")}
-    missing = [stem for stem in cas if force or not (directory / f"{stem}.pem").exists()]
+    missing = [stem for stem in cas if force or not exists(directory / f"{stem}.pem")]
     for stem in missing or cas:
         common_name, purpose = cas[stem]
         write_certificate(make_ca(common_name, days), directory, stem, f"the CA for {purpose}", force=force)

@@ -42,6 +42,7 @@ from config.loader import load_config
 from config.node import NodeConfig
 from dashboard.listener import TOKEN_VARIABLE, ListenRefused, open_listener, url_of
 from protocol.errors import ConfigError
+from protocol.files import exists
 from protocol.messages import gateway_raft, lifecycle
 from protocol.release import is_compiled
 
@@ -316,7 +317,7 @@ def launch(
         raise ConfigError(f"--log-level must be one of {', '.join(LEVELS)}, not {log_level!r}")
     config = load_config(cluster)
     nodes = [config.node(name) for name in dict.fromkeys(node)] if node else list(config.nodes)
-    if force and (len(nodes) > 1 or not (directory_of(config, nodes[0], data_dir) / IDENTITY_FILE).exists()):
+    if force and (len(nodes) > 1 or not exists(directory_of(config, nodes[0], data_dir) / IDENTITY_FILE)):
         raise ConfigError("--force-new-cluster needs exactly one node, with data; name it with --node")
     check_ports(nodes)
     problems = []

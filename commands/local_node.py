@@ -14,6 +14,7 @@ from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR
 from actors.supervisor.link import SupervisorGone, SupervisorLink
 from commands.pki.directory import NodeDirectory
 from protocol.errors import ConfigError, NodeError
+from protocol.files import exists
 from protocol.message import Message
 from protocol.messages.peer import LogState
 from protocol.messages.recovery import Circumstances, SurveyMembers
@@ -100,7 +101,7 @@ def member_directory(data_dir: Path | None) -> Path | None:
     """Return the directory with a member's identity, given it or the one above it; None if there is none."""
     data_dir = data_dir or default_directory()
     candidates = (data_dir, NodeDirectory(data_dir).data, data_dir / NESTED_DIR)
-    return next((place for place in candidates if (place / IDENTITY_FILE).exists()), None)
+    return next((place for place in candidates if exists(place / IDENTITY_FILE)), None)
 
 
 @contextmanager

@@ -34,6 +34,7 @@ from config.flags.table import FLAGS
 from config.flags.translation import LogPlan, NodePlan, advertise_own_address, plan
 from config.flags.values import Settings, data_dir_of
 from protocol.errors import ConfigError, NodeError
+from protocol.files import exists
 from protocol.message import Message
 from protocol.messages.gateway_raft import LeadershipChanged
 
@@ -119,7 +120,7 @@ def directory_of(settings: Settings, *places: Path) -> NodeDirectory | None:
     names = (prefix + name for name in ("cert-file", "trusted-ca-file") for prefix in ("", "peer-"))
     for path in (*(Path(file).absolute().parent.parent for file in map(settings.text, names) if file), *places):
         marks = ("actd.yaml", "pki/authorities.json", "pki/place", "pki/lock")  # each can be left out of a copy
-        if (path / "pki/clients-ca.pem").exists() and any((path / mark).exists() for mark in marks):
+        if exists(path / "pki/clients-ca.pem") and any(exists(path / mark) for mark in marks):
             from commands.pki.directory import NodeDirectory  # other nodes do without its memory
 
             return NodeDirectory(path)
@@ -133,7 +134,7 @@ def keeper_of(settings: Settings, config_file: Path) -> Keeper | None:
     if os.getuid() == 0 and node.pki.stat().st_uid:  # its owner could not read the new files
         raise ConfigError(f"{node.path}: belongs to another user; run `actd start --dir {node.path}`")
     node.check_forked(data_dir_of(settings))
-    if not node.authorities_file.exists():
+    if not exists(node.authorities_file):
         return None
     if not node.is_kept(settings):
         reason = f"cert-file is not {node.certificate('clients')}, so nothing there is renewed, rotated or replaced"
@@ -142,7 +143,7 @@ def keeper_of(settings: Settings, config_file: Path) -> Keeper | None:
     from commands.pki.directory import NodeDirectory
     from commands.pki.keeper import Keeper
 
-    if (named := NodeDirectory(config_file.parent)).config == config_file.absolute() and named.pki.exists():
+    if (named := NodeDirectory(config_file.parent)).config == config_file.absolute() and exists(named.pki):
         named.settings()  # refuses a copy that names the files of its original
     node.check_not_rolled_back()
     return Keeper(node.path, settings)
@@ -152,7 +153,7 @@ def check_default_directory(relative: Path) -> None:
     """Raise `ConfigError` where earlier units and images had another default: the node would serve an empty store."""
     earlier = []
     if Path.cwd() == IMAGES_DIRECTORY:  # older images of etcd work in /
-        earlier = [each for each in ("/" / relative, UNITS_DIRECTORY / relative) if each.exists()]
+        earlier = [each for each in ("/" / relative, UNITS_DIRECTORY / relative) if exists(each)]
         earlier += [each.parent for each in UNITS_DIRECTORY.glob(f"*/{IDENTITY_FILE}")]
     if earlier or Path.cwd() == UNITS_DIRECTORY:
         places = earlier[0] if earlier else "/var/lib/etcd/default or /var/lib/actd/default"
@@ -235,7 +236,7 @@ def run(node: NodePlan, settings: Settings, systemd: Notifier, keeper: Keeper | 
     for event, fields in settings.warnings:
         log.warning(event, **fields)
     preload()
-    if node.force_new_cluster and (node.data_dir / IDENTITY_FILE).exists():
+    if node.force_new_cluster and exists(node.data_dir / IDENTITY_FILE):
         try:
             force_new_cluster(node.data_dir, node.config, node.node.name, node.founding)
         except NodeError as error:

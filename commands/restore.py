@@ -51,7 +51,7 @@ from config.flags.translation import parse_initial_cluster, plan
 from config.loader import load_config
 from protocol.entries import HardState, LogMark, LogPosition
 from protocol.errors import ConfigError, Corruption, NodeError, StartRefused
-from protocol.files import publish
+from protocol.files import exists, files_in, is_dir, is_symlink, publish
 from protocol.node import InitialCluster
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, Times, unnamed_id, unpack_lineage
 from protocol.types import NO_MEMBER, Index, StoreId, Term
@@ -190,7 +190,7 @@ def check_empty(target: Path, *, is_own: bool = False) -> None:
     names = set(PosixDisk(target).list(".")) - {"lost+found"}
     if is_own:
         names = {name for name in names if name in NODE_DATA or KEPT_DIR.fullmatch(name)}
-    if names and not (target / RESTORING_DIR).exists():
+    if names and not exists(target / RESTORING_DIR):
         raise StartRefused(f"{target}: is not empty, it has {min(names)}; restore into a new directory")
     if names and _has_foreign_data(target):
         raise StartRefused(
@@ -200,8 +200,8 @@ def check_empty(target: Path, *, is_own: bool = False) -> None:
 
 
 def _has_data(target: Path) -> bool:
-    has_log = (target / WAL_DIR).is_dir() and not (target / WAL_DIR).is_symlink()  # a link is made first
-    return has_log or (target / STORE_DIR).exists() or (target / IDENTITY_FILE).exists()
+    has_log = is_dir(target / WAL_DIR) and not is_symlink(target / WAL_DIR)  # a link is made first
+    return has_log or exists(target / STORE_DIR) or exists(target / IDENTITY_FILE)
 
 
 def _has_foreign_data(target: Path) -> bool:
@@ -226,18 +226,18 @@ def _owns_log(target: Path) -> bool:
 
     with suppress(OSError, Corruption, ValueError, LookupError):
         store = int(_identity(target)["store"], 16)
-        segments = list((target / WAL_DIR).glob("*.wal"))
+        segments = files_in(target / WAL_DIR, ".wal")
         return bool(segments) and all(owner(segment) == store for segment in segments)
     return False
 
 
 def _remove_node_files(target: Path) -> None:
-    if (target / WAL_DIR).is_symlink() and _owns_log(target):  # in --wal-dir
+    if is_symlink(target / WAL_DIR) and _owns_log(target):  # in --wal-dir
         shutil.rmtree((target / WAL_DIR).resolve(), ignore_errors=True)
     # The identity goes last, because it shows whose files these are.
     names = sorted(NODE_FILE_NAMES - {"lost+found", RESTORING_DIR}, key=lambda name: name == IDENTITY_FILE)
     for path in [*(target / name for name in names), *(target / RESTORING_DIR).iterdir()]:
-        if path.is_dir() and not path.is_symlink():
+        if is_dir(path) and not is_symlink(path):
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)
@@ -255,12 +255,12 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
     That path leads to the directory that was found empty, also if a volume is mounted over it. No node starts there
     before the context has ended. After an error the directory is as it was. `is_own` is as for `check_empty`.
     """
-    is_new = not target.exists()
+    is_new = not exists(target)
     target.mkdir(parents=True, exist_ok=True, mode=0o700)
     with ExitStack() as stack:
         stack.callback(os.close, descriptor := os.open(target, os.O_RDONLY))
         check_empty(target, is_own=is_own)
-        if has_presence(descriptor) and not (target / RESTORING_DIR).exists():  # otherwise it is that restore's
+        if has_presence(descriptor) and not exists(target / RESTORING_DIR):  # otherwise it is that restore's
             raise StartRefused(f"{target}: a node still runs there, and would overwrite the restored store; stop it")
         held = Path(f"/proc/self/fd/{descriptor}")
         work = held / RESTORING_DIR
@@ -278,8 +278,8 @@ def restoring(target: Path, *, is_own: bool = False) -> Iterator[Path]:
             PosixDisk(held).sync_dir(".")
             _check_held(held, target)
         except BaseException as error:
-            if work.exists() and os.path.samestat(os.fstat(lock), work.stat()):  # or somebody else has begun anew
-                is_moved_in = _has_foreign_data(held) if (work / BEGUN_FILE).exists() else _has_data(held)
+            if exists(work) and os.path.samestat(os.fstat(lock), work.stat()):  # or somebody else has begun anew
+                is_moved_in = _has_foreign_data(held) if exists(work / BEGUN_FILE) else _has_data(held)
                 if not is_moved_in:
                     _remove_node_files(held)
                 shutil.rmtree(work)
@@ -546,7 +546,7 @@ def restore_moment(source: Source, place: NewNode | Path, bump: int | None, *, d
     """Make a node's directory or a snapshot file, and say what follows."""
     if isinstance(place, NewNode):
         check_empty(place.data_dir)
-    elif place.exists():
+    elif exists(place):
         raise StartRefused(f"{place}: exists; give a new file")
     source.print_plan()
     source.check_keys()
@@ -601,7 +601,7 @@ def main(
         "initial-advertise-peer-urls": initial_advertise_peer_urls,
     }
     is_url = "://" in source
-    if not is_url and (to != END or identity or generation or dry_run or snapshot or Path(source).is_dir()):
+    if not is_url and (to != END or identity or generation or dry_run or snapshot or is_dir(Path(source))):
         raise ConfigError(f"{source}: is no URL of a continuous backup, such as file://{Path(source).absolute()}")
     if snapshot and (cluster_file or data_dir or node or any(flags.values())):
         raise ConfigError("give either --snapshot or the new cluster")

@@ -22,6 +22,7 @@ from commands.takeover.new_directory import node_directory
 from config.cluster import StorageConfig
 from protocol.entries import last_time
 from protocol.errors import Corruption, StartRefused
+from protocol.files import exists
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.store import MvccStore
@@ -41,7 +42,7 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
         Corruption: the store is damaged.
         DiskFailed, OSError: a file cannot be read or written. `file` does not exist then.
     """
-    if file.exists():
+    if exists(file):
         raise StartRefused(f"{file}: exists; give a new file")
     if directory.resolve() in file.parent.resolve().parents:
         raise StartRefused(f"{file}: is among the member's files; give a file outside {directory}")
@@ -76,7 +77,7 @@ def whole_log(directory: Path) -> Replay:
     if not problem:
         newest, note = reader.segments[-1], directory / END_FILE
         assert newest.head is not None, "only segments with a head are kept"
-        problem = newest.lost_end(note.read_bytes() if note.exists() else b"", newest.head.store)
+        problem = newest.lost_end(note.read_bytes() if exists(note) else b"", newest.head.store)
         remedy = f"To take the log up to there, remove {END_FILE}. {remedy}" if newest.is_torn else remedy
     if problem:
         raise StartRefused(f"{directory}: the log is not whole ({problem}). {remedy}")
@@ -85,9 +86,9 @@ def whole_log(directory: Path) -> Replay:
 
 def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = False) -> None:
     """Copy the store of `directory` into `work`, or the snapshot `stage` if that has not replaced it yet."""
-    is_staged = stage and (directory / stage_path(stage)).exists()
+    is_staged = stage and exists(directory / stage_path(stage))
     source = directory / (stage_path(stage) if is_staged else STORE_DIR)
-    if not is_staged and not may_differ and (directory / DIFFERS_FILE).exists():
+    if not is_staged and not may_differ and exists(directory / DIFFERS_FILE):
         raise Corruption(
             f"{directory}: its store differs from those of other members; take another, or remove {DIFFERS_FILE}"
         )

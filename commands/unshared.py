@@ -26,7 +26,7 @@ from config.cluster import StorageConfig
 from protocol.documents.history import V2_LEASE
 from protocol.entries import Entry, EntryKind, time_of
 from protocol.errors import Corruption, NodeError, StartRefused
-from protocol.files import sync_file
+from protocol.files import exists, is_symlink, sync_file
 from protocol.protobuf.auth_pb2 import Permission
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from protocol.types import NO_MEMBER, ClusterId
@@ -66,7 +66,7 @@ def export_writes(
         StartRefused: the answer would not be exact, or `file` exists. The text has the remedy.
         OSError: a file cannot be read or written. `file` does not exist after an error.
     """
-    if file.exists():
+    if exists(file):
         raise StartRefused(f"{file}: exists; give a new file")
     if folder.resolve() in file.resolve().parents:
         raise StartRefused(f"{file}: is among the old data; give a file outside {folder}")
@@ -78,7 +78,7 @@ def export_writes(
         if log is not None and log.entries and log.entries[0].index == 1:
             with suppress(NodeError):
                 return _export(folder, file, after, log, uses_store=False, skips=False)
-        if not (folder / STORE_DIR).exists():
+        if not exists(folder / STORE_DIR):
             raise StartRefused(
                 f"{folder}: has no store, and no log from its first entry on; `actd inspect wal` shows what is left"
             ) from error
@@ -214,7 +214,7 @@ def _rights(auth: AuthStore) -> list[str]:
 
 
 def _require_marked(folder: Path) -> None:
-    if not (folder / MARK_FILE).exists():
+    if not exists(folder / MARK_FILE):
         raise StartRefused(f"{folder}: is no folder with unshared writes; `actd unshared list DATA_DIR` names them")
 
 
@@ -224,7 +224,7 @@ def list_(data_dir: DataDir = None) -> None:
     directory = member_directory(data_dir) or data_dir or default_directory()
     disk = PosixDisk(directory)
     folders = unshared_folders(disk)
-    if not folders and not (directory / IDENTITY_FILE).exists():
+    if not folders and not exists(directory / IDENTITY_FILE):
         raise StartRefused(f"{directory}: is not a data directory of actd")
     for folder in folders:
         if (mark := read_mark(disk, folder)) is None:
@@ -256,9 +256,9 @@ def export(
         if (mark := read_mark(PosixDisk(folder), ".")) is None:
             raise StartRefused(f"{folder / MARK_FILE}: is damaged. {_USE_ALL}")
         after, without_log = mark.after, not mark.store and not mark.after and not os.path.lexists(folder / WAL_DIR)
-    elif not any((folder / name).exists() for name in (WAL_DIR, STORE_DIR)):
+    elif not any(exists(folder / name) for name in (WAL_DIR, STORE_DIR)):
         raise StartRefused(f"{folder}: has neither a log nor a store; `actd unshared list DATA_DIR` names the folders")
-    elif (folder / LOCK_FILE).exists():
+    elif exists(folder / LOCK_FILE):
         raise StartRefused(f"{folder}: is a data directory; give one of its folders damaged.N")
     put, deleted, rights = export_writes(folder, file, after, uses_log=not without_log, skips=readable)
     typer.echo(f"{file}: keys with a value: {put:,}, deleted keys: {deleted:,}")
@@ -281,9 +281,9 @@ def dismiss(folder: Folder) -> None:
     _require_marked(folder)
     link = folder / WAL_DIR
     # A log in --wal-dir has a folder of its own. It comes first, so that a repeated command still finds it.
-    for each in (link.resolve().parent, folder) if link.is_symlink() else (folder,):
-        if (each / MARK_FILE).exists():
-            if each == folder and link.is_symlink():
+    for each in (link.resolve().parent, folder) if is_symlink(link) else (folder,):
+        if exists(each / MARK_FILE):
+            if each == folder and is_symlink(link):
                 link.unlink()
             (each / MARK_FILE).unlink()
             PosixDisk(each).sync_dir(".")

@@ -19,6 +19,7 @@ from commands.command import Command
 from commands.pki import console
 from protocol.caller import ROOT
 from protocol.errors import ConfigError
+from protocol.files import exists
 
 CALL_S_MAX: Final = 15.0
 UNLESS_ROTATED: Final = "unless they have expired, or `actd rotate --grace 0s` has followed its deletion"
@@ -94,7 +95,7 @@ def main(
         if not client.auth.status().enabled:
             typer.echo(f"Authentication is OFF, so {name} can do EVERYTHING until it is on; see `actdctl doctor`.")
     credentials = node.credentials(name)
-    if node.has_namesake(name) or (is_new and (credentials.certificate.exists() or (node.retired / name).exists())):
+    if node.has_namesake(name) or (is_new and (exists(credentials.certificate) or exists(node.retired / name))):
         credentials.certificate.unlink(missing_ok=True)  # the new user gets a key of its own
         typer.echo(f"An earlier user had this name. Copies of its credentials work again, {UNLESS_ROTATED}.")
     credentials.path.mkdir(exist_ok=True, mode=0o700)

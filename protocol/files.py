@@ -1,7 +1,12 @@
-"""Durable files, their times and mounts, for the client and for all code that has no `storage.engine.disk.Disk`."""
+"""Durable files, their times and mounts, for the client and for all code that has no `storage.engine.disk.Disk`.
+
+`Path.exists`, its relatives and `Path.glob` take every error for absence, so data that cannot be read would count as
+lost. Their replacements here raise `OSError` unless the file system says that there is no such file.
+"""
 
 import errno
 import os
+import stat
 from pathlib import Path
 from struct import Struct
 from typing import IO, Any, Final
@@ -9,6 +14,49 @@ from typing import IO, Any, Final
 AT_FDCWD: Final = -100
 STATX_BTIME: Final = 0x800
 _STATX: Final = Struct("=I76xqI")
+_ABSENT: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+
+
+def _mode(path: Path, *, follow_symlinks: bool = True) -> int:
+    try:
+        return path.stat(follow_symlinks=follow_symlinks).st_mode
+    except ValueError:  # no file has a null byte in its name
+        return 0
+    except OSError as error:
+        if error.errno not in _ABSENT:
+            raise
+        return 0
+
+
+def exists(path: Path) -> bool:
+    return _mode(path) != 0
+
+
+def is_dir(path: Path) -> bool:
+    return stat.S_ISDIR(_mode(path))
+
+
+def is_file(path: Path) -> bool:
+    return stat.S_ISREG(_mode(path))
+
+
+def is_symlink(path: Path) -> bool:
+    return stat.S_ISLNK(_mode(path, follow_symlinks=False))
+
+
+def files_in(folder: Path, suffix: str = "") -> list[Path]:
+    """Return the sorted entries of a folder whose names end with `suffix`; none if there is no such folder."""
+    try:
+        return sorted(each for each in folder.iterdir() if each.name.endswith(suffix))
+    except OSError as error:
+        if error.errno not in _ABSENT:
+            raise
+        return []
+
+
+def has_file(path: Path) -> bool:
+    """Return whether `path` is a file, or has one at any depth."""
+    return is_file(path) or any(map(has_file, files_in(path)))
 
 
 def sync_file(file: IO[Any]) -> None:

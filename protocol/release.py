@@ -6,6 +6,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from protocol.files import exists
 from protocol.versions import RELEASE
 
 PACKAGED_COMMIT: Final = ""
@@ -19,7 +20,7 @@ def commit() -> str:
     root = Path(__file__).parents[1]
     if root.parent.name == "compiled":  # the copy of a checkout in build/compiled/
         root = root.parents[2]
-    if PACKAGED_COMMIT or not (root / ".git").exists():
+    if PACKAGED_COMMIT or not exists(root / ".git"):
         return PACKAGED_COMMIT or "unknown"
     try:
         return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True)[:COMMIT_DIGITS]

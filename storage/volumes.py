@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from config.cluster import StorageConfig
+from protocol.files import exists
 from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 
@@ -92,7 +93,7 @@ class Volumes:
             if (ALARM_RESERVES + 1) * reserve < free < AMPLE_RESERVES * reserve:
                 path = place / RESERVE_FILE
                 with suppress(OSError):
-                    if not path.exists() or path.stat().st_size < reserve:
+                    if not exists(path) or path.stat().st_size < reserve:
                         before_write()
                         with path.open("wb") as file:
                             os.posix_fallocate(file.fileno(), 0, reserve)

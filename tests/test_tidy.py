@@ -101,6 +101,20 @@ def test_one_module_syncs_files() -> None:
     assert [name for name in names if not name.startswith(("testing/", "tools/"))] == ["protocol/files.py"]
 
 
+def test_shipped_code_takes_no_error_for_absence() -> None:
+    """Pathlib does. Only where a file that is overlooked loses no data may `glob` be used."""
+    may_glob = ("actd/ctl/lock", "backup/bucket", "commands/node", "commands/pki/", "commands/takeover/process")
+    found = [
+        f"{place(path, number)}: {line.strip()}"
+        for path in modules()
+        if not (name := str(path.relative_to(ROOT))).startswith(("testing/", "tools/"))
+        for number, line in enumerate(path.read_text().splitlines(), 1)
+        if re.search(r"(?<!\bentry)\.(exists|is_dir|is_file|is_symlink)\(\)|[ (]Path\.(exists|is_)", line)
+        or (re.search(r"\.r?glob\(", line) and not name.startswith(may_glob))
+    ]
+    assert not found, "use protocol.files:\n" + "\n".join(found)
+
+
 def test_only_commands_print() -> None:
     """Nodes and clients write to the log instead."""
     printing = [

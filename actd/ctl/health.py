@@ -17,6 +17,7 @@ from actd.doctor import ROOT_ONLY_KINDS, Doctor, Finding, MemberReading, Reading
 from actd.doctor.backup import backup_state, time_text
 from actd.doctor.findings import READ_ONLY, notes, passing, scrub_text, tolerance_text
 from actd.units import size_text
+from protocol.files import exists
 from protocol.release import describe
 
 FAULTS: Final = ("two_timelines", "two_clusters", "timeline", "diverged", "stores_differ", "disk_full", "broken_link")
@@ -167,7 +168,7 @@ def doctor(
     as_json: Json = False,
 ) -> None:
     """Say what is wrong with the cluster, show the evidence, and name the commands that repair it."""
-    if bundle is not None and bundle.exists():
+    if bundle is not None and exists(bundle):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), bundle)
     readings, findings = asyncio.run(examine(connection, 2, with_metrics=bundle is not None))
     gaps = [f"{NOT_AT_ETCD}: etcd does not report them"] * any(not each.is_actd for each in readings[-1].answering)

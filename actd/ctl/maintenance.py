@@ -15,6 +15,7 @@ from actd.ctl.failure import Exit, Failure, failure_of
 from actd.ctl.keys import moment_option
 from actd.ctl.output import Yes, confirm, note, print_line
 from actd.units import size_text
+from protocol.files import exists, is_file, is_symlink
 
 WORK_S: Final = 600
 """The time limit of a request that goes through the whole store."""
@@ -36,8 +37,8 @@ def snapshot(
     """Save the whole store as a file, for `actd restore` or for etcd."""
     if str(file) in ("save", "status", "restore"):
         raise Failure("give only the file: `actdctl snapshot FILE` saves one, and `actd restore` reads it", Exit.USAGE)
-    if file.exists():
-        if not file.is_file() or file.is_symlink():
+    if exists(file):
+        if not is_file(file) or is_symlink(file):
             raise Failure(f"{file}: would be replaced, and is no plain file; give another name", Exit.USAGE)
         confirm(f"Replace {file}?", yes)
     with connection.client() as client:

@@ -10,6 +10,7 @@ from types import ModuleType
 
 from actd.ctl.failure import Exit, Failure
 from actd.ctl.output import note
+from protocol.files import is_dir
 
 
 @contextmanager
@@ -19,7 +20,7 @@ def server_module(name: str) -> Iterator[ModuleType]:
     if package is None:
         raise Failure("install the package actd-server, or run this on a member", Exit.USAGE)
     # Installed, the server's packages are in that folder, and its `protocol` is not the client's copy.
-    folders = [each for each in package.submodule_search_locations or () if Path(each, "backup").is_dir()]
+    folders = [each for each in package.submodule_search_locations or () if is_dir(Path(each, "backup"))]
     sys.path[:0] = folders
     errors = importlib.import_module("protocol.errors")
     try:

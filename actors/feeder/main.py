@@ -29,6 +29,7 @@ from backup.reading import open_archive
 from protocol.documents.feeder import FeederReport
 from protocol.errors import NodeError
 from protocol.feed import SourceState
+from protocol.files import exists
 from storage.bbolt import BoltFile
 from storage.engine.disk import PosixDisk, mapped
 from storage.etcd.requests import AppliedRules
@@ -330,7 +331,7 @@ def run(context: ProcessContext) -> int:
             shutil.rmtree(LOCKED_DIR / FEEDER_DIR, ignore_errors=True)
             if feeder.state and ((position := Position.of(feeder.state)).source or position.ended_s):
                 (LOCKED_DIR / FEEDER_DIR).mkdir(mode=0o700, exist_ok=True)  # its unit can have the first command
-        if feeder.state and Position.of(feeder.state).ended_s and not (LOCKED_DIR / ENDED_SETTINGS).exists():
+        if feeder.state and Position.of(feeder.state).ended_s and not exists(LOCKED_DIR / ENDED_SETTINGS):
             settings.write(LOCKED_DIR, ENDED_SETTINGS)
         context.supervisor_link.progress.turned()
         time.sleep(REFRESH_S)

@@ -39,7 +39,7 @@ from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.entries import time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
-from protocol.files import birth_ns, is_mount, sync_file
+from protocol.files import birth_ns, exists, files_in, has_file, is_dir, is_file, is_mount, is_symlink, sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
@@ -136,7 +136,7 @@ def read_store(data_dir: Path, config: StorageConfig) -> tuple[int, int]:
     Raises:
         NodeError: the store is damaged, or cannot be read.
     """
-    if not (data_dir / STORE_DIR / "CURRENT").exists():
+    if not exists(data_dir / STORE_DIR / "CURRENT"):
         return 0, 0
     with closing(RocksEngine(data_dir, STORE_DIR, config, read_only=True)) as engine:
         try:
@@ -153,13 +153,13 @@ def check_member_path(data_dir: Path) -> None:
         StartRefused: it does; the text says what to do.
     """
     member = data_dir / MEMBER_PATH
-    if member.is_dir() and any(path.is_file() for path in member.rglob("*")):
+    if is_dir(member) and has_file(member):
         raise StartRefused(
             f"{member}: has data of etcd that cannot be taken over as it is. Start `actd` with etcd's flags, and with "
             "--wal-dir if the log is elsewhere. If the log is lost, or snap/db is a backup, add --force-new-cluster "
             "once. To start with an empty store, move this directory away"
         )
-    if not member.is_dir() and (member.exists() or member.is_symlink()):
+    if not is_dir(member) and (exists(member) or is_symlink(member)):
         raise Damaged(Damage.LOG, f"{member}: is no directory, and the rest of this member's data is missing")
 
 
@@ -169,7 +169,7 @@ def check_links(data_dir: Path, original: Path) -> None:
     Raises:
         StartRefused: it is a copy with the links of its original, such as the one to a log in `wal_dir`.
     """
-    log_files = [f"{WAL_DIR}/{each.name}" for each in (data_dir / WAL_DIR).glob("*")]  # `cp -l` makes hard links
+    log_files = [f"{WAL_DIR}/{each.name}" for each in files_in(data_dir / WAL_DIR)]  # `cp -l` makes hard links
     for name in (WAL_DIR, *log_files):
         with suppress(OSError):
             if (data_dir / name).samefile(original / name) and not data_dir.samefile(original):
@@ -195,7 +195,7 @@ def check_movable(data_dir: Path) -> None:
 def _check_replaceable(data_dir: Path) -> None:
     """Raise `StartRefused` unless a received snapshot can be renamed to the store, which is deleted before that."""
     for place in (data_dir / STORE_DIR, data_dir / STAGE_DIR):
-        if place.is_symlink() or is_mount(place):
+        if is_symlink(place) or is_mount(place):
             raise StartRefused(
                 f"{place}: is a link or a mount point, so a snapshot may be unable to replace the store. Make it a "
                 "plain folder with the same files; the data directory as a whole can be on any volume"
@@ -211,16 +211,16 @@ def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
     """
     log = structlog.get_logger()
     member = data_dir / MEMBER_PATH
-    if data_dir.name == NESTED_DIR and (data_dir.parent / MEMBER_PATH).is_dir():
+    if data_dir.name == NESTED_DIR and is_dir(data_dir.parent / MEMBER_PATH):
         member = data_dir.parent / MEMBER_PATH
-    if member.is_file():
+    if is_file(member):
         return MemberPath.NOTE
     if before is MemberPath.NOTE:
         raise StartRefused(
             f"{member} was removed or replaced. That resets a member of etcd, but the data of actd is still in "
             f"{data_dir}. To reset this member, empty that directory; to keep its data, put an empty file at {member}"
         )
-    if member.exists():
+    if exists(member):
         reason = "actd does not update these files: a copy of them is no backup, and etcdbrctl can delete all data"
         remedy = "move this directory away when you no longer want to return to etcd"
         log.warning("etcd_data_is_outdated", path=str(member), reason=reason, remedy=remedy)
@@ -297,7 +297,7 @@ def stopped_member(data_dir: Path) -> Iterator[None]:
     Raises:
         StartRefused: a node runs, or it is not the directory of a member.
     """
-    if not (data_dir / IDENTITY_FILE).is_file():
+    if not is_file(data_dir / IDENTITY_FILE):
         raise StartRefused(f"{data_dir}: is not a data directory of actd")
     lock = os.open(data_dir / LOCK_FILE, os.O_RDONLY | os.O_CREAT, 0o600)
     try:
@@ -436,7 +436,7 @@ class DataDirectory:
         self._restrict_permissions()
         identity = self.path / IDENTITY_FILE
         self.memory = Memory(read_timeline(self.path))
-        if identity.exists():
+        if exists(identity):
             self._read(identity)
             self._lock_log()
             self._check_complete(is_forced=is_forced)
@@ -458,10 +458,10 @@ class DataDirectory:
             self._link_log()
             write_timeline(self.path, self.memory.timeline)
             self._write()
-        if not (self.path / WAL_DIR).exists():
+        if not exists(self.path / WAL_DIR):
             self._create_log()
             self._lock_log()
-        if (self.path / PARTIAL_DIR).is_symlink():
+        if is_symlink(self.path / PARTIAL_DIR):
             (self.path / PARTIAL_DIR).unlink()  # it leads nowhere now, and programs that copy would fail on it
         self.last_repair = next(reversed(read_stories(PosixDisk(self.path))), None)
         self._remove_sockets()
@@ -488,9 +488,9 @@ class DataDirectory:
         """Raise `StartRefused` unless the path still leads to the directory that was locked, before a write by path."""
         lock = self.path / LOCK_FILE
         with suppress(OSError):
-            if self._lock is None or (lock.exists() and os.path.samestat(os.fstat(self._lock), lock.stat())):
+            if self._lock is None or (exists(lock) and os.path.samestat(os.fstat(self._lock), lock.stat())):
                 return
-            if os.path.samestat(self._locked, self.path.stat()) and (self.path / IDENTITY_FILE).exists():
+            if os.path.samestat(self._locked, self.path.stat()) and exists(self.path / IDENTITY_FILE):
                 # People delete what looks like a stale lock, and on every member.
                 with lock.open("a") as renewed:
                     fcntl.flock(renewed, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -502,7 +502,7 @@ class DataDirectory:
     def check_mounts(self) -> None:
         """As `check_locked`; also if the log that `open` has missed is there now."""
         self.check_locked()
-        if self._lacks_log and (self.path / WAL_DIR).exists():
+        if self._lacks_log and exists(self.path / WAL_DIR):
             raise StartRefused(f"{(self.path / WAL_DIR).resolve()}: has come after this node started; start it again")
 
     def _take_lock(self) -> None:
@@ -539,7 +539,7 @@ class DataDirectory:
 
     def _check_empty(self) -> None:
         """Refuse a directory without an identity if it has other parts of a member."""
-        if not ((self.path / TIMELINE_FILE).exists() and any(map(_is_data, self.path.iterdir()))):  # after a takeover
+        if not (exists(self.path / TIMELINE_FILE) and any(map(_is_data, self.path.iterdir()))):  # after a takeover
             check_member_path(self.path)
         log = self.path / WAL_DIR
         if self._wal_dir and self._log_parent == self.path:  # the operator has made the folder that it names
@@ -556,11 +556,11 @@ class DataDirectory:
         self._loss = known_loss(self.path)
         if self._loss is not None and not (is_forced and self._loss.damage is Damage.OUTDATED):
             raise self._loss
-        self._lacks_log = self._incarnation > 0 and not (self.path / WAL_DIR).exists()
+        self._lacks_log = self._incarnation > 0 and not exists(self.path / WAL_DIR)
         if self._lacks_log:
             log = (self.path / WAL_DIR).resolve()
             # A log on a volume of its own can be missing because that is not mounted, as a whole directory can.
-            damage = Damage.EMPTY if (self.path / WAL_DIR).is_symlink() else Damage.LOG
+            damage = Damage.EMPTY if is_symlink(self.path / WAL_DIR) else Damage.LOG
             raise Damaged(damage, f"{log} is missing, so this member has lost its votes and entries")
 
     def _may_found(self) -> bool:
@@ -587,7 +587,7 @@ class DataDirectory:
     def read_log(self, log: Path | None = None) -> LogSummary | None:
         """Return what its own or another log says; None if that is damaged. Raises `UnsupportedVersion`."""
         log = log or self.path / WAL_DIR
-        reader, segments = LogReader(), sorted(log.glob("*.wal"))
+        reader, segments = LogReader(), files_in(log, ".wal")
         with suppress(OSError, Corruption):
             for segment in segments:
                 reader.take(segment.name, segment.read_bytes(), last=segment == segments[-1])
@@ -626,12 +626,12 @@ class DataDirectory:
             kept = story.kept or (new_folder(disk) if log else "")
             if log and not os.path.lexists(link := self.path / kept / WAL_DIR):
                 link.symlink_to(log)  # the comparison with the copy can still mark that folder
-            if story.kept and (self.path / IDENTITY_FILE).exists():
+            if story.kept and exists(self.path / IDENTITY_FILE):
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
             self._incarnation, self._was_replaced, self._loss = 0, True, None
             self.memory = Memory(joined.timeline)
-            if not (self._log_parent / WAL_DIR).exists():
+            if not exists(self._log_parent / WAL_DIR):
                 self._link_log()
             self._write()
         except (OSError, DiskFailed) as error:
@@ -645,7 +645,7 @@ class DataDirectory:
         own = self._log_parent / WAL_DIR if self._has_lost_link(joined) else link
         for log in {link.resolve(), own.resolve()} - {self.path.resolve() / WAL_DIR}:
             disk, names = PosixDisk(log.parent), (log.name,)
-            if mark is not None and log == link.resolve() and log.exists():
+            if mark is not None and log == link.resolve() and exists(log):
                 # The folder in the data directory is the one that people are told of, so it links to the log.
                 kept = self.path / mark_folder(PosixDisk(self.path), DATA, mark)
                 (kept / WAL_DIR).unlink(missing_ok=True)
@@ -656,13 +656,13 @@ class DataDirectory:
             folder = move_aside(disk, names, mark, supersedes=supersedes)
             moved = log.parent / folder / log.name if folder else moved
         for name in (WAL_DIR, PARTIAL_DIR):
-            if (self.path / name).is_symlink():
+            if is_symlink(self.path / name):
                 (self.path / name).unlink()
         return moved
 
     def _has_lost_link(self, joined: JoinedCluster) -> bool:
         """Return whether the log in `wal_dir` was that of this directory. A fork or a peer can have the same flag."""
-        if not (self.path / IDENTITY_FILE).exists():
+        if not exists(self.path / IDENTITY_FILE):
             with suppress(UnsupportedVersion):
                 if found := self.read_log(self._log_parent / WAL_DIR):
                     owner, latest = found.member, found.configuration
@@ -781,7 +781,7 @@ class DataDirectory:
         """Return a new incarnation number. It is on disk when this returns."""
         self._incarnation += 1
         self._write()
-        if (log := self.path / WAL_DIR).is_symlink():
+        if is_symlink(log := self.path / WAL_DIR):
             with suppress(OSError):
                 (log / LAST_START_FILE).write_text(f"{self.store:x} {self._incarnation}")
         return Incarnation(self._incarnation)
@@ -791,7 +791,7 @@ class DataDirectory:
         with suppress(OSError, ValueError):
             log = self.path / WAL_DIR
             store, incarnation = (log / LAST_START_FILE).read_text().split()
-            if log.is_symlink() and int(store, 16) == self.store and int(incarnation) > self._incarnation:
+            if is_symlink(log) and int(store, 16) == self.store and int(incarnation) > self._incarnation:
                 raise StartRefused(
                     f"{self.path}: is older than its log; mount its volume, or if that is lost, remove "
                     f"{log / LAST_START_FILE}"
@@ -970,21 +970,21 @@ class DataDirectory:
     def _own_names(self) -> frozenset[str]:
         """The node's files and folders. A folder `member` is etcd's."""
         names = NODE_FILE_NAMES.union(filter(KEPT_DIR.fullmatch, PosixDisk(self.path).list("")))
-        return names | {MEMBER_PATH} if (self.path / MEMBER_PATH).is_file() else names
+        return names | {MEMBER_PATH} if is_file(self.path / MEMBER_PATH) else names
 
     def _node_paths(self) -> Iterator[Path]:
         """Yield the directory and all files of the node. Symbolic links are followed on the top level only."""
         yield self.path
         for top in sorted(self._own_names):
-            if not (self.path / top).exists():
+            if not exists(self.path / top):
                 continue
             yield self.path / top
             for directory, directories, files in os.walk(self.path / top):
-                yield from (path for name in directories + files if not (path := Path(directory, name)).is_symlink())
+                yield from (path for name in directories + files if not is_symlink(path := Path(directory, name)))
 
 
 def _is_data(path: Path) -> bool:
-    return path.exists() and (path.name in (WAL_DIR, STORE_DIR) or KEPT_DIR.fullmatch(path.name) is not None)
+    return exists(path) and (path.name in (WAL_DIR, STORE_DIR) or KEPT_DIR.fullmatch(path.name) is not None)
 
 
 def _founder(entry: dict[str, Any]) -> InitialMember:

@@ -17,7 +17,7 @@ from actors.tls.peers import PeerTls
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogPosition, highest_time, last_time
 from protocol.errors import DiskFailed, StartRefused
-from protocol.files import replace_file
+from protocol.files import exists, files_in, is_file, is_symlink, replace_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, Times
 from protocol.types import Index, MemberId, Term
@@ -51,7 +51,7 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
         # New inodes at the same address are a move to another volume, and must not split the cluster.
         is_in_place = moved_urls(record, config.node(name).peer_urls) == record.peer_urls
         is_new_copy = directory.memory.is_copy and not is_in_place
-        if (path / FORCED_FILE).exists() and len(latest.members) > 1 and not is_new_copy:
+        if exists(path / FORCED_FILE) and len(latest.members) > 1 and not is_new_copy:
             reason = "the last start had --force-new-cluster too, and members were added since"
             remedy = f"remove the flag; or to go on alone once more, delete {path / FORCED_FILE} and restart"
             structlog.get_logger().error("force_ignored", reason=reason, remedy=remedy)
@@ -80,7 +80,7 @@ def note_start(path: Path, *, is_forced: bool) -> None:
     with suppress(OSError, DiskFailed):  # the start reports a directory that is not usable
         if not is_forced:
             (path / FORCED_FILE).unlink()
-        elif not (path / FORCED_FILE).exists():
+        elif not exists(path / FORCED_FILE):
             replace_file(path / FORCED_FILE, b"", 0o600)
 
 
@@ -147,7 +147,7 @@ def _branch(wal: Wal, alone: Configuration, origin: Origin, highest_ms: int, bac
 
 def _check_own_log(log: Path) -> None:
     """Raise `StartRefused` if the original can share the log. In a container it is out of sight."""
-    if log.is_symlink() or any(each.stat().st_nlink > 1 for each in log.glob("*") if each.is_file()):
+    if is_symlink(log) or any(each.stat().st_nlink > 1 for each in files_in(log) if is_file(each)):
         raise StartRefused(f"{log}: has links, so the fork can change its original; copy it with `cp -aL`")
 
 
@@ -183,7 +183,7 @@ def _check_store(path: Path, wal: Wal, config: StorageConfig) -> int:
     import multiprocessing  # only here, because every node would keep these modules in its memory
     from concurrent.futures import ProcessPoolExecutor
 
-    if wal.mark.stage and (path / stage_path(wal.mark.stage)).exists():
+    if wal.mark.stage and exists(path / stage_path(wal.mark.stage)):
         return 0  # the start replaces the store by this snapshot
     # This process forks the actors later, and RocksDB's threads do not survive a fork.
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as child:

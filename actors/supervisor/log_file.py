@@ -13,6 +13,7 @@ from typing import Final
 
 from actors.runtime.logs import open_log
 from config.flags.translation import LogRotation
+from protocol.files import exists
 
 TIME_FORMAT: Final = "%Y-%m-%dT%H-%M-%S.%f"
 """The time in the names of old files, as in etcd's, but with microseconds."""
@@ -48,7 +49,7 @@ class RotatingLog:
 
     def _open_new_file_if_needed(self) -> None:
         own = os.fstat(self._file.fileno())
-        is_current = self._path.exists() and os.path.samestat(own, self._path.stat())
+        is_current = exists(self._path) and os.path.samestat(own, self._path.stat())
         if is_current and own.st_size < self._rotation.bytes_max:
             return
         if is_current:

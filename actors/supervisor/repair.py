@@ -25,6 +25,7 @@ from protocol import codec
 from protocol.damage import LOST_DISK, Damage, Damaged, RepairStory, removed_member
 from protocol.entries import LOG_START
 from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
+from protocol.files import files_in, is_symlink
 from protocol.messages import peer
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import (
@@ -388,7 +389,7 @@ class Repair:
 def writers_of(log: Path) -> set[int]:
     """Return the data directories that the readable files in the folder `log` name."""
     writers = set()
-    for segment in log.glob("*.wal"):
+    for segment in files_in(log, ".wal"):
         with suppress(OSError, NodeError), segment.open("rb") as file:
             if found := unpack_head(file.read(HEAD_BYTES)):
                 writers.add(found[0].store)
@@ -400,7 +401,7 @@ def take_back_log(link: Path, store: StoreId) -> None:
 
     That repair has run while the directory's volume was not mounted, so what it has found out is hidden now.
     """
-    if not link.is_symlink() or store in writers_of(log := link.resolve()):
+    if not is_symlink(link) or store in writers_of(log := link.resolve()):
         return
     disk = PosixDisk(log.parent)
     for folder in reversed(kept_folders(disk).values()):

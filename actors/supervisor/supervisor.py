@@ -70,6 +70,7 @@ from config.cluster import ClusterConfig
 from config.node import NodeConfig
 from protocol.damage import Damage, Damaged, Departure, outlasts_restart
 from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused, UnsupportedVersion
+from protocol.files import exists
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
@@ -100,7 +101,7 @@ def predates_timelines(directory: DataDirectory) -> bool:
         if log := directory.read_log():
             table = log.configuration  # from version 0.4 on, the first one that binds a store names the timeline
             return not table.timelines and any(each.store != NO_STORE for each in table.members.values())
-    return (directory.path / IDENTITY_FILE).exists() and not (directory.path / TIMELINE_FILE).exists()
+    return exists(directory.path / IDENTITY_FILE) and not exists(directory.path / TIMELINE_FILE)
 
 
 class Supervisor:
@@ -236,7 +237,7 @@ class Supervisor:
         directory = self._directory
         # Other members can have got data since a restore was killed, so only a node without any repeats it unasked.
         is_alone = len(directory.founding.initial_members) == 1
-        if not (self._restores and is_alone and (directory.path / RESTORING_DIR).exists()):
+        if not (self._restores and is_alone and exists(directory.path / RESTORING_DIR)):
             with suppress(_RestoreIsDue):
                 directory.open()
                 directory.check_address()
@@ -361,7 +362,7 @@ class Supervisor:
         listens = not all(address.is_local for address in (*node.peer_listeners, *map(parse_url, node.peer_urls)))
         names = [each.name for each in directory.founding.initial_members if each.member != directory.member]
         is_new = directory.store == NO_STORE
-        has_met = reason if is_new and note.exists() else ""
+        has_met = reason if is_new and exists(note) else ""
         if has_met and not names:
             raise Damaged(Damage.EMPTY, has_met)
         # A late founder with an identity does not ask the members: their quorum may need it before they can answer.

@@ -24,6 +24,7 @@ from actors.tls.contexts import (
 from config.node import NodeConfig
 from config.tls import PeerTlsConfig, TlsConfig
 from protocol.errors import ConfigError
+from protocol.files import exists
 from protocol.urls import Address
 
 CLIENT_SELF_SIGNED_DIR: Final = Path("fixtures", "client")
@@ -70,7 +71,7 @@ def self_signed(directory: Path, hosts: Sequence[str], config: TlsConfig) -> tup
     from actors.tls import x509
 
     cert_file, key_file = directory / "cert.pem", directory / "key.pem"
-    if cert_file.exists() and key_file.exists():
+    if exists(cert_file) and exists(key_file):
         try:
             old = x509.load_pair(cert_file, key_file)
         except (OSError, ValueError) as error:

@@ -12,6 +12,7 @@ import structlog
 from actors.tls.certificates import CLIENT_SELF_SIGNED_DIR, certificate_files, is_self_signed
 from config.node import NodeConfig
 from protocol.documents.status import Certificate, MemberStatus
+from protocol.files import exists
 
 DAY_S: Final = 86_400
 WARNING_DAYS: Final = 30
@@ -27,7 +28,7 @@ UNRENEWED_FILE: Final = "unrenewed"
 
 def renews_itself(cert_file: str) -> bool:
     """Return whether `actd init` or `actd join` has made a certificate, and the node can renew it."""
-    return bool(cert_file) and (Path(cert_file).parent / AUTHORITIES_FILE).exists()
+    return bool(cert_file) and exists(Path(cert_file).parent / AUTHORITIES_FILE)
 
 
 class _File(NamedTuple):
@@ -94,8 +95,8 @@ class CertificateExpiry:
         )
         status.is_renewal_overdue = any(renews and time.time() > end.overdue_s for _, end, renews in ends)
         if self._pki:
-            status.is_rotating = (self._pki / ROTATING_FILE).exists()
-            status.has_damaged_cas = (self._pki / DAMAGED_FILE).exists()
+            status.is_rotating = exists(self._pki / ROTATING_FILE)
+            status.has_damaged_cas = exists(self._pki / DAMAGED_FILE)
             status.unrenewed_users = ()
             with suppress(OSError):
                 status.unrenewed_users = tuple((self._pki / UNRENEWED_FILE).read_text(errors="replace").split("/"))

@@ -13,6 +13,7 @@ from rich.table import Table
 
 from config.cluster import StorageConfig
 from protocol.errors import NodeError, StartRefused
+from protocol.files import is_file
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.dedup import BatchWindow
 from storage.engine.engine import Engine
@@ -89,7 +90,7 @@ def open_read_only(directory: Path) -> Engine:
         StartRefused: there is no store.
     """
     for root, path in ((directory, "store"), (directory.parent, directory.name)):
-        if (root / path / "CURRENT").is_file():
+        if is_file(root / path / "CURRENT"):
             return RocksEngine(root, path, StorageConfig(), read_only=True)
     raise StartRefused(f"{directory}: no store here; use a node's data directory or its store directory")
 

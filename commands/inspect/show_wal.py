@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.table import Table
 
 from protocol.entries import entry_kind_name
+from protocol.files import files_in
 from storage.wal.format import Frame
 from storage.wal.reader import WAL_DIR, LogReader, SegmentScan, scan_segment
 
@@ -22,7 +23,7 @@ READ_ATTEMPTS_MAX = 10
 
 def segment_names(directory: Path) -> list[str]:
     """Return the names of the log's segments, oldest first."""
-    return sorted(path.name for path in (directory / WAL_DIR).glob("*.wal"))
+    return [path.name for path in files_in(directory / WAL_DIR, ".wal")]
 
 
 def read_log(directory: Path) -> tuple[LogReader, list[tuple[str, SegmentScan | None]]]:

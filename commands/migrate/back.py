@@ -20,6 +20,7 @@ from commands.follower import check_room, confirm
 from config.flags.translation import parse_initial_cluster
 from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
+from protocol.files import exists, is_dir
 from protocol.protobuf.rpc_pb2 import SnapshotResponse, StatusResponse
 from storage.engine.disk import PosixDisk
 
@@ -39,7 +40,7 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
     members = _members(position, initial_cluster)
     remedy = WHICH_IS_NEWER if state.is_following else "etcd will need that"
     _check_stopped([*members, *position.others] if state.is_following else members, remedy)
-    if not target.exists():
+    if not exists(target):
         store_bytes = StatusResponse.FromString(node.call("Status")).dbSize
         check_room(target, (len(members) + 1) * (2 * store_bytes + WAL_BYTES))
         program = shutil.which(tool) if tool else _find_tool(position.version)
@@ -65,7 +66,7 @@ def go_back(node: LocalClient, target: Path, initial_cluster: str, tool: str, *,
             PosixDisk(target.parent).sync_dir(".")
         finally:
             shutil.rmtree(partial, ignore_errors=True)
-    elif not (target / NOTE_FILE).exists() or (target / NOTE_FILE).read_text() != _note(state):
+    elif not exists(target / NOTE_FILE) or (target / NOTE_FILE).read_text() != _note(state):
         raise ConfigError(f"{target}: exists; give a new directory")
     typer.echo(f"These have all writes up to revision {state.revision}:")
     for member in members:
@@ -145,7 +146,7 @@ def _write_directories(node: LocalClient, folder: Path, members: tuple[EtcdMembe
         own = [f"--name={member.name}", f"--initial-advertise-peer-urls={','.join(member.peer_urls)}"]
         command = [program, "snapshot", "restore", str(snapshot), f"--data-dir={folder / member.name}", *own, *shared]
         done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
-        if done.returncode or not (folder / member.name / "member").is_dir():
+        if done.returncode or not is_dir(folder / member.name / "member"):
             reason = done.stderr.strip().rpartition("\n")[2]
             raise NodeError(f"{program} has restored nothing: {reason}; give --etcdutl in the version of your etcd")
     snapshot.unlink()

@@ -30,6 +30,7 @@ from commands.pki.port import ABOVE_CLIENT_PORT, keeper_address
 from commands.pki.unit import PACKAGED_PROGRAM, is_packaged_users, start_unit
 from protocol.durations import duration_s
 from protocol.errors import ConfigError
+from protocol.files import exists
 from protocol.urls import parse_url
 
 PORT_MAX: Final = 65_535 - ABOVE_CLIENT_PORT
@@ -52,7 +53,7 @@ def open_directory(directory: Path | None) -> NodeDirectory:
     node = NodeDirectory(directory or default_directory())
     if is_packaged_users(node.path):  # who can exchange everything in it at any moment
         act_as_owner(node.path.resolve())
-    elif node.pki.exists():
+    elif exists(node.pki):
         act_as_owner(node.pki.resolve())
     return node
 
@@ -97,7 +98,7 @@ def checked_host(host: str) -> str:
 def own_member(node: NodeDirectory, host: str, port: int) -> Member:
     """Return the name and the URLs of the node; refuse a directory that was made for others."""
     wanted = new_member(checked_host(host), port)
-    if node.config.exists() and (known := node.member()).peer_urls != wanted.peer_urls:
+    if exists(node.config) and (known := node.member()).peer_urls != wanted.peer_urls:
         raise ConfigError(f"{node.path}: belongs to the node at {known.client_urls[0]}; give this one its own --dir")
     return wanted
 

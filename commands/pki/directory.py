@@ -44,7 +44,7 @@ from config.flags.table import FLAGS
 from config.flags.values import Settings, data_dir_of
 from protocol.caller import ROOT
 from protocol.errors import ConfigError, DiskFailed, NodeError
-from protocol.files import replace_file, sync_file
+from protocol.files import exists, is_file, is_symlink, replace_file, sync_file
 from protocol.protobuf.rpc_pb2 import StatusResponse
 from protocol.timeline import NO_TIMELINE, UNHEARD, may_be_same, timeline_text
 from protocol.urls import Address, parse_listen_url, parse_url
@@ -110,7 +110,7 @@ def _read(path: Path, bytes_max: int = 1 << 20) -> bytes:
 
 def write_if_changed(path: Path, content: bytes, mode: int = 0o644) -> None:
     """Leave an equal file alone, because its readers reload it when it is replaced."""
-    if not path.is_file() or _read(path, len(content) + 1) != content:
+    if not is_file(path) or _read(path, len(content) + 1) != content:
         replace_file(path, content, mode)
 
 
@@ -209,7 +209,7 @@ class _Holder(NamedTuple):
             days,
             server=bool(self.hosts),
             client=connects,
-            is_backdated=self.path.exists(),
+            is_backdated=exists(self.path),
         )
         replace_file(self.path, authorities.chain(self.side, new.certificate) + new.key_pem, 0o600)
         return self.path
@@ -251,7 +251,7 @@ class NodeDirectory:
 
     def _users(self) -> list[Credentials]:
         paths = sorted(self.path.glob("users/*"))
-        return [Credentials(path) for path in paths if not os.path.isfile(path)]  # noqa: PTH113 - `Path` can raise
+        return [Credentials(path) for path in paths if not os.path.isfile(path)]  # noqa: PTH113 - ours can raise
 
     @property
     def unnoted(self) -> Path:
@@ -269,7 +269,7 @@ class NodeDirectory:
         with suppress(OSError, ValueError):
             old = load_pem_x509_certificate(_read(Credentials(self.retired / user).certificate))
             is_trusted = old.issuer in [each.subject for each in load_pem_x509_certificates(_read(self.ca("clients")))]
-            return (self.unnoted / user).exists() and is_trusted and time.time() < old.not_valid_after_utc.timestamp()
+            return exists(self.unnoted / user) and is_trusted and time.time() < old.not_valid_after_utc.timestamp()
         return False
 
     def retire_users(self, list_users: Callable[[], Collection[str]]) -> list[str]:
@@ -305,13 +305,13 @@ class NodeDirectory:
         """Return the node's flags. Raise `ConfigError` if there is no node, or they name the files of another one."""
         if self.running is not None:
             return self.running
-        if not self.config.exists():
+        if not exists(self.config):
             raise ConfigError(
                 f"{self.path}: has no node with an actd.yaml; give its --dir, or run `actd init` or `join`"
             )
         settings = read_settings(["--config-file", str(self.config)], {}, lambda path: Path(path).read_text())
         for other in (data_dir_of(settings).parent, Path(settings.text("cert-file")).absolute().parent.parent):
-            if (other / self.config.name).exists() and not other.samefile(self.path):
+            if exists(other / self.config.name) and not other.samefile(self.path):
                 raise ConfigError(
                     f"{self.path}: is a copy of {other}, and would use its files; replace that path in {self.config}"
                 )
@@ -323,7 +323,7 @@ class NodeDirectory:
             own = dict.fromkeys(("cert-file", "key-file", "client-cert-file"), self.certificate(side))
             for name, path in (own | {"trusted-ca-file": self.ca(side)}).items():
                 file = settings.text(prefix + name)
-                is_own = Path(file).resolve() == path.resolve() and not path.is_symlink()  # a renewal replaces a link
+                is_own = Path(file).resolve() == path.resolve() and not is_symlink(path)  # a renewal replaces a link
                 if not is_own and (file or name != "client-cert-file"):
                     return prefix + name
         return ""
@@ -357,11 +357,11 @@ class NodeDirectory:
 
     @property
     def data(self) -> Path:
-        return data_dir_of(self.settings()) if self.config.exists() else self.path / "data"
+        return data_dir_of(self.settings()) if exists(self.config) else self.path / "data"
 
     @property
     def has_data(self) -> bool:
-        return (self.data / IDENTITY_FILE).exists()
+        return exists(self.data / IDENTITY_FILE)
 
     def shared_flags(self) -> dict[str, str]:
         """Return the settings that a node which joins takes over."""
@@ -389,7 +389,7 @@ class NodeDirectory:
         with suppress(KeyError):
             trusted.add(pwd.getpwnam(USER).pw_uid)
         own = (self.path, *self.path.glob("*"), self.root.path)
-        for path in filter(Path.exists, (*own, *self.path.parents, *self.path.resolve().parents)):
+        for path in filter(exists, (*own, *self.path.parents, *self.path.resolve().parents)):
             status = path.stat()
             if owners := {path.lstat().st_uid, status.st_uid} - trusted:
                 raise ConfigError(
@@ -420,7 +420,7 @@ class NodeDirectory:
             "server": self.certificate("clients"), "clients_ca": self.ca("clients"),
             "member": self.certificate("members"), "members_ca": self.ca("members"),
         }  # fmt: skip
-        if not self.config.exists():
+        if not exists(self.config):
             quoted = {key: json.dumps(str(value), ensure_ascii=False) for key, value in values.items()}
             more = [f"{flag}: {json.dumps(value)}\n" for flag, value in (shared or {}).items() if _is_shared(flag)]
             replace_file(self.config, "".join([CONFIG.format_map(quoted), *more]).encode(), 0o644)
@@ -586,7 +586,7 @@ class NodeDirectory:
             NodeError: no member says whether this node has a successor, so the keys stay.
         """
         with suppress(ConfigError, FileNotFoundError):
-            if self.authorities_file.exists() and self.data.resolve() == data_dir.resolve() and not self._is_listed():
+            if exists(self.authorities_file) and self.data.resolve() == data_dir.resolve() and not self._is_listed():
                 with self._locked():  # or a renewal could write them again
                     self.authorities_file.unlink()
                 return True
@@ -623,7 +623,7 @@ class NodeDirectory:
             ConfigError: `sender` does not have the newest key.
         """
         with self._locked():
-            merged = self.authorities() if self.authorities_file.exists() else authorities
+            merged = self.authorities() if exists(self.authorities_file) else authorities
             merged.merge(authorities, sender)
             write_if_changed(self.authorities_file, merged.to_file(), 0o600)
         self.renew()
@@ -672,7 +672,7 @@ class NodeDirectory:
         for user in self._users():
             holder = _Holder(user.certificate, "clients", user.path.name, [])
             try:
-                if (self.unretired / user.path.name).exists():
+                if exists(self.unretired / user.path.name):
                     raise DiskFailed(f"{user.path}: is that of a deleted user")
                 write_if_changed(user.ca, authorities.bundle("clients"))
                 if holder.is_due(authorities):
@@ -708,7 +708,7 @@ class NodeDirectory:
                 "replace its path in the copy's actd.yaml"
             )
         for folder in (self.root.path.parent, *self.root.path.parent.glob("*")):
-            if folder.is_symlink():
+            if is_symlink(folder):
                 raise ConfigError(f"{folder}: is a link, so the fork can change its original; copy it with `cp -aL`")
         if flag := self._foreign_file(settings):
             raise ConfigError(
@@ -719,7 +719,7 @@ class NodeDirectory:
     def fork(self) -> None:
         """Make authorities of its own, because whatever those of its original sign is valid there."""
         # A removed member has none. The old certificates stay until they are replaced, so that this can be repeated.
-        new = Authorities.make(self.authorities().lifetime_s if self.authorities_file.exists() else YEAR_S)
+        new = Authorities.make(self.authorities().lifetime_s if exists(self.authorities_file) else YEAR_S)
         replace_file(self.authorities_file, new.to_file(), 0o600)
         shutil.rmtree(self.retired, ignore_errors=True)
         self.renew()
@@ -728,7 +728,7 @@ class NodeDirectory:
 
     def check_forked(self, data_dir: Path) -> None:
         """Raise `ConfigError` for data that was forked without this directory."""
-        if is_fork(data_dir) and not (self.pki / "forked").exists():
+        if is_fork(data_dir) and not exists(self.pki / "forked"):
             raise ConfigError(
                 f"{data_dir}: is a fork, but {self.pki} has the keys of its original; copy the node's whole directory, "
                 "and run `actd fork --dir` on that"

@@ -19,6 +19,7 @@ from actors.feeder.settings import read_settings
 from actors.supervisor.ports import is_locked
 from commands.pki.directory import USER, NodeDirectory, write_if_changed
 from protocol.errors import ConfigError
+from protocol.files import exists, is_symlink
 from storage.wal.reader import WAL_DIR
 
 TEXT: Final = Path(__file__).with_name("actd.service")
@@ -37,7 +38,7 @@ def start_unit(node: NodeDirectory, program: str) -> None:
     if is_root := 0 in os.getresuid():
         os.setresuid(0, 0, 0)  # after `console.act_as_owner`
     line = shlex.join([program, "start", "--dir", str(node.path)]).replace("%", "%%").replace("$", "$$")
-    if is_root and PACKAGED_UNIT.exists() and Path(program).resolve() == PACKAGED_PROGRAM:
+    if is_root and exists(PACKAGED_UNIT) and Path(program).resolve() == PACKAGED_PROGRAM:
         _prepare_packaged(node, line)
     else:
         text = TEXT.read_text().partition(PACKAGED_PART)[0].replace(f"{PACKAGED_PROGRAM} $DAEMON_ARGS", line)
@@ -57,19 +58,19 @@ def start_unit(node: NodeDirectory, program: str) -> None:
 
 def is_packaged_users(path: Path) -> bool:
     with suppress(OSError, KeyError):
-        return PACKAGED_UNIT.exists() and path.owner() == USER
+        return exists(PACKAGED_UNIT) and path.owner() == USER
     return False
 
 
 def _check_unused(file: Path) -> None:
     """Raise `ConfigError` if a new `file` would take the unit from the node that it runs."""
-    for question in () if file.exists() else ("is-enabled", "is-active"):
+    for question in () if exists(file) else ("is-enabled", "is-active"):
         if not subprocess.run(["systemctl", question, TEXT.name], capture_output=True, check=False).returncode:
             raise ConfigError(f"{TEXT.name} starts another node; run this one with `actd start`, without --systemd")
 
 
 def _write(file: Path, text: str, line: str) -> None:
-    if not file.exists():
+    if not exists(file):
         file.parent.mkdir(parents=True, exist_ok=True)
         write_if_changed(file, text.encode())
     elif f"ExecStart={line}\n" not in file.read_text():
@@ -78,7 +79,7 @@ def _write(file: Path, text: str, line: str) -> None:
 
 def _prepare_packaged(node: NodeDirectory, line: str) -> None:
     """Point the package's unit to the node, and give the node's files to its user."""
-    if ROOTS_UNIT.exists():
+    if exists(ROOTS_UNIT):
         raise ConfigError(
             f"{ROOTS_UNIT}: hides the package's unit; run `systemctl disable --now actd`, remove that file, and run "
             "this command again"
@@ -88,21 +89,21 @@ def _prepare_packaged(node: NodeDirectory, line: str) -> None:
     if node.pki.stat().st_uid == 0 and is_locked(node.data):
         raise ConfigError("the node is running as root; stop it, and run this command again")
     usual = NodeDirectory(default_directory())
-    if node.path != usual.path and usual.config.exists() and not DROP_IN.exists():
+    if node.path != usual.path and exists(usual.config) and not exists(DROP_IN):
         raise ConfigError(f"{TEXT.name} starts the node in {usual.path}; stop that one, and move its directory away")
-    if node.path != usual.path or DROP_IN.exists():
+    if node.path != usual.path or exists(DROP_IN):
         _check_unused(DROP_IN)
         mount = shlex.quote(str(node.path)).replace("%", "%%")
         _write(DROP_IN, f"[Unit]\nRequiresMountsFor={mount}\n\n[Service]\nExecStart=\nExecStart={line}\n", line)
     if not is_locked(node.data):
         # Only the node's own files, and not what its configuration or its links name: the user can change those.
         own = (node.config, node.pki, node.retired, node.root.path.parent, node.path / "data")
-        subprocess.run(["chown", "-RP", f"{USER}:", *filter(Path.exists, own)], check=True)
+        subprocess.run(["chown", "-RP", f"{USER}:", *filter(exists, own)], check=True)
         subprocess.run(["chown", f"{USER}:", node.path], check=True)
-    if obstacle := _obstacle(node.data.resolve() if node.data.exists() else node.path):
+    if obstacle := _obstacle(node.data.resolve() if exists(node.data) else node.path):
         raise ConfigError(obstacle)
     log = node.data / WAL_DIR
-    if log.is_symlink() and log.exists() and (obstacle := _obstacle(log.resolve())):
+    if is_symlink(log) and exists(log) and (obstacle := _obstacle(log.resolve())):
         raise ConfigError(obstacle)
     if feeder := read_settings(node.data):
         for file in [*feeder.identities, *(Path(each) for _, each in feeder.peer_tls if each)]:

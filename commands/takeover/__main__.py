@@ -21,6 +21,7 @@ from commands.takeover.witnesses import Content, confirm, content_of, witnesses_
 from config.flags.sources import read_settings
 from config.flags.translation import plan
 from protocol.errors import StartRefused
+from protocol.files import exists
 from protocol.types import MemberId
 from storage.engine.disk import PosixDisk
 
@@ -85,7 +86,7 @@ def main(
     enable_v2: Annotated[bool, typer.Option(help="take over the keys of API v2 too")] = False,
 ) -> None:
     """Make data directories of actd for a stopped etcd cluster."""
-    if target.exists():
+    if exists(target):
         raise StartRefused(f"{target}: exists; give a new directory")
     config = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
     with ExitStack() as locks:

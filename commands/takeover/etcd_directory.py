@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from actors.supervisor.data_dir import IDENTITY_FILE
 from protocol.entries import LOG_START, LogPosition
 from protocol.errors import Corruption, StartRefused
+from protocol.files import exists, files_in
 from protocol.protobuf.etcd_log_pb2 import MemberSnapshot
 from protocol.types import Index, MemberId, Term
 from storage.bbolt import BoltFile
@@ -41,7 +42,7 @@ class EtcdDirectory(NamedTuple):
     log_dir: Path
 
     def log_files(self) -> list[Path]:
-        return sorted(self.log_dir.glob("*.wal"))
+        return files_in(self.log_dir, ".wal")
 
 
 class EtcdMember(NamedTuple):
@@ -86,9 +87,9 @@ def find_etcd_data(path: Path, wal_dir: str = "") -> EtcdDirectory | None:
 
 def has_etcd_log(log_dir: Path) -> bool:
     """Return whether a directory has a log of etcd, and not one of actd."""
-    if log_dir.name == WAL_DIR and (log_dir.parent / IDENTITY_FILE).exists():
+    if log_dir.name == WAL_DIR and exists(log_dir.parent / IDENTITY_FILE):
         return False  # also if it is too damaged to show that it is actd's
-    for file in log_dir.glob("*.wal"):
+    for file in files_in(log_dir, ".wal"):
         with file.open("rb") as opened:
             return not begins_segment(opened.read(_LOG_TAIL_BYTES))
     return False
@@ -150,7 +151,7 @@ def read_member(source: EtcdDirectory) -> EtcdMember:
     if position.index > consistent_index(database):
         # etcd was stopped after it had received the leader's database, and before it replaced its own.
         received = path / SNAPSHOT_DIR / f"{position.index:016x}.snap.db"
-        if not received.exists():
+        if not exists(received):
             raise Corruption(f"{path / DATABASE}: is older than etcd's last snapshot, and {received.name} is missing")
         database = BoltFile(mapped(received))
     return EtcdMember(path, database, log, members, position, tuple(voters), log_end(source, log.end))
@@ -158,7 +159,7 @@ def read_member(source: EtcdDirectory) -> EtcdMember:
 
 def _newest_snapshot(path: Path, log: EtcdLog) -> tuple[LogPosition, MemberSnapshot | None]:
     """Return the newest undamaged `.snap` file that the log mentions, and its position."""
-    for file in sorted((path / SNAPSHOT_DIR).glob("*.snap"), reverse=True):
+    for file in reversed(files_in(path / SNAPSHOT_DIR, ".snap")):
         snapshot = read_snapshot(file.read_bytes())
         if snapshot is not None:
             position = LogPosition(Term(snapshot.metadata.term), Index(snapshot.metadata.index))

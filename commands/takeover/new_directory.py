@@ -33,7 +33,7 @@ from commands.takeover.etcd_directory import (
 from config.cluster import ClusterConfig
 from protocol.entries import LogMark, LogPosition
 from protocol.errors import StartRefused
-from protocol.files import sync_file
+from protocol.files import exists, is_symlink, sync_file
 from protocol.node import InitialCluster
 from protocol.timeline import Lineage, Origin, Timeline, unnamed_id
 from protocol.types import Index, MemberId, Term
@@ -75,9 +75,9 @@ def node_directory(directory: Path) -> Path:
 
 def _has_node(node: Path) -> bool:
     """Data that has lost its identity after a takeover is damaged, and still newer than that of etcd."""
-    has_trace = (node / LOG_END_FILE).exists() or (node / TIMELINE_FILE).exists()
-    was_taken_over = has_trace and not (node / COMPLETE_DIR).exists()
-    return any((node / name).exists() for name in (IDENTITY_FILE, *(WAL_DIR, STORE_DIR) * was_taken_over))
+    has_trace = exists(node / LOG_END_FILE) or exists(node / TIMELINE_FILE)
+    was_taken_over = has_trace and not exists(node / COMPLETE_DIR)
+    return any(exists(node / name) for name in (IDENTITY_FILE, *(WAL_DIR, STORE_DIR) * was_taken_over))
 
 
 def needs_takeover(directory: Path, wal_dir: str = "", *, force: bool = False) -> bool:
@@ -90,11 +90,11 @@ def needs_takeover(directory: Path, wal_dir: str = "", *, force: bool = False) -
     """
     source, node = find_etcd_data(directory, wal_dir), node_directory(directory)
     if source is None:
-        return force and (directory / DATABASE).exists() and not _has_node(node)
+        return force and exists(directory / DATABASE) and not _has_node(node)
     if not _has_node(node):
         return True
     if not _is_current(source, node / LOG_END_FILE):
-        is_known = (node / LOG_END_FILE).exists()
+        is_known = exists(node / LOG_END_FILE)
         changed = "has changed since actd took it over" if is_known else "actd has not taken over"
         of_etcd = str(directory / "member")
         if not source.log_dir.is_relative_to(of_etcd):
@@ -128,14 +128,14 @@ def take_over(directory: Path, config: ClusterConfig, options: TakeoverOptions =
     with locked(directory):
         if (
             source is not None
-            and (complete / IDENTITY_FILE).exists()
+            and exists(complete / IDENTITY_FILE)
             and not any(_is_current(source, each / LOG_END_FILE) for each in (complete, node))
         ):
             # etcd ran again after the interruption. What was moved up is part of the old takeover.
             for name in (WAL_DIR, STORE_DIR):
                 _remove(node / name)
             _remove(complete)
-        if not (complete / IDENTITY_FILE).exists():
+        if not exists(complete / IDENTITY_FILE):
             _write_complete_directory(source, node, config, options)
         _move_up(node)
 
@@ -144,7 +144,7 @@ def _write_complete_directory(
     source: EtcdDirectory | None, node: Path, config: ClusterConfig, options: TakeoverOptions
 ) -> None:
     """Without `source`, etcd has left only its database."""
-    if foreign := [name for name in (WAL_DIR, STORE_DIR) if (node / name).exists()]:
+    if foreign := [name for name in (WAL_DIR, STORE_DIR) if exists(node / name)]:
         raise StartRefused(
             f"{node}: contains {' and '.join(foreign)} without {IDENTITY_FILE}; move them away to take over the "
             "data of etcd"
@@ -298,7 +298,7 @@ def _move_up(directory: Path) -> None:
     for name in (WAL_DIR, STORE_DIR, LOG_END_FILE, ENDED_FILE, IDENTITY_FILE):
         if name == IDENTITY_FILE:
             disk.sync_dir(".")
-        if (complete / name).exists():
+        if exists(complete / name):
             (complete / name).rename(directory / name)
     disk.sync_dir(".")
     _remove(complete)
@@ -307,8 +307,8 @@ def _move_up(directory: Path) -> None:
 def _remove(path: Path) -> None:
     """Remove a directory of a node, or a link to one. The log can be elsewhere."""
     for link in (path, path / WAL_DIR):
-        if link.is_symlink():
+        if is_symlink(link):
             shutil.rmtree(link.resolve(), ignore_errors=True)
             link.unlink()
-    if path.exists():
+    if exists(path):
         shutil.rmtree(path)

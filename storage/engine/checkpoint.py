@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from protocol.files import exists
+
 CURRENT: Final = "CURRENT"
 SPARED_BYTES: Final = 256 << 20
 """What a checkpoint that cannot link its tables leaves free: some files of the log."""
@@ -59,7 +61,7 @@ def _link(table: Path, target: Path) -> None:
     except OSError as error:
         if error.errno not in (errno.EEXIST, errno.EXDEV, errno.ENOTSUP):
             raise
-        if not target.exists() or target.stat().st_size != table.stat().st_size:
+        if not exists(target) or target.stat().st_size != table.stat().st_size:
             target.unlink(missing_ok=True)  # never write through a link
             if shutil.disk_usage(target.parent).free < table.stat().st_size + SPARED_BYTES:
                 raise OSError(errno.ENOSPC, "a copy of the store would leave the log no room", str(target)) from None

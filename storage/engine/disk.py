@@ -19,6 +19,7 @@ from time import perf_counter
 from typing import Any, Final, Protocol
 
 from protocol.errors import DiskFailed
+from protocol.files import exists, is_symlink
 
 _FREED_AT_ONCE_BYTES_MAX: Final = 8 << 20
 MEDIUM_ERRORS: Final = (errno.EIO, errno.ENODATA, errno.EILSEQ)
@@ -277,7 +278,7 @@ class PosixDisk:
             raise _failed("list", self.root / path, error) from error
 
     def exists(self, path: str) -> bool:
-        return (self.root / path).exists()
+        return exists(self.root / path)
 
     def free_bytes(self) -> int:
         """Return the free space of the file system, without what it reserves for root."""
@@ -315,7 +316,7 @@ class PosixDisk:
     def _target(self, path: str) -> Path:
         """Return the path of a directory. It or a parent can be a link to a directory that does not exist yet."""
         full = self.root / path
-        has_link = any((self.root / each).is_symlink() for each in (Path(path), *Path(path).parents) if each.name)
+        has_link = any(is_symlink(self.root / each) for each in (Path(path), *Path(path).parents) if each.name)
         return full.resolve() if has_link else full  # a relative root stays the same directory when it is mounted over
 
     def sync_dir(self, path: str) -> None:
@@ -323,7 +324,7 @@ class PosixDisk:
         full = self.root / path
         try:
             linked = [Path(entry.path).resolve().parent for entry in os.scandir(full) if entry.is_symlink()]
-            for directory in (full, *filter(Path.exists, linked)):  # a link can lead to a volume that is lost
+            for directory in (full, *filter(exists, linked)):  # a link can lead to a volume that is lost
                 descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
                     self._system.fsync(descriptor)

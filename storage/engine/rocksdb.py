@@ -36,6 +36,7 @@ from rocksdict import (
 
 from config.cluster import StorageConfig
 from protocol.errors import Corruption, DiskFailed, StoreDamaged
+from protocol.files import exists
 from storage.engine import checkpoint
 from storage.engine.checkpoint import CURRENT, link_store, manifest_of
 from storage.engine.disk import DISK_HINTS, MEDIUM_ERRORS
@@ -179,7 +180,7 @@ class RocksEngine:
         options = rocks_options(config, self._cache)
         self._is_direct = direct and _can_read_directly(root / path / CURRENT)
         options.set_use_direct_reads(self._is_direct)
-        self._merges = not (root / path / UNREADABLE).exists()
+        self._merges = not exists(root / path / UNREADABLE)
         options.set_disable_auto_compactions(not self._merges)
         try:
             # Without options for the column family, rocksdict takes those in the files of an existing store, with a
@@ -344,7 +345,7 @@ class RocksEngine:
 
     def needs_reopening(self) -> bool:
         has_failed = self._merges and self._count("background-errors") > 0
-        return has_failed and (self._root / self._path / UNREADABLE).exists()
+        return has_failed and exists(self._root / self._path / UNREADABLE)
 
     def disk_bytes(self) -> int:
         """Return the size of table files and memtables."""

@@ -48,7 +48,7 @@ def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ListenerAddr
     """A node without access control, and one with TLS and users, whose second port has users but no TLS."""
     directory = tmp_path_factory.mktemp("clients")
     keys = directory / "keys"
-    for words in (["ca"], ["server", "node", "--host", "127.0.0.1"]):
+    for words in (["ca"], ["server", "node", "--host", "127.0.0.1", "--host", "localhost"]):
         made = CliRunner().invoke(keygen, [*words, "--dir", str(keys)])
         assert made.exit_code == 0, made.output
     (plain,) = free_ports(1)

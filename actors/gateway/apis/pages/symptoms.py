@@ -17,6 +17,7 @@ from config.cluster import ClusterConfig, FlagsConfig
 from config.node import NodeConfig
 from protocol.documents.status import BackupSettings, Disk, ExposedPort, MemberStatus
 from protocol.errors import DiskFailed
+from protocol.files import is_dir
 from protocol.messages.lifecycle import MetricsReported
 from storage.engine.disk import PosixDisk
 from storage.kept_data import unshared_folders
@@ -78,7 +79,7 @@ def read_setup(
             size, held = usage.used + usage.free, headroom_bytes * (directory == str(data_dir))
             status.disks += (Disk(directory=directory, free_bytes=usage.free, size_bytes=size, headroom_bytes=held),)
     with contextlib.suppress(OSError, DiskFailed):
-        if not (log := data_dir / WAL_DIR).is_dir() or not any(log.iterdir()) or not data_dir.samefile(os.curdir):
+        if not is_dir(log := data_dir / WAL_DIR) or not any(log.iterdir()) or not data_dir.samefile(os.curdir):
             status.deleted_directory = str(data_dir)
         status.unshared_folders = tuple(str(data_dir / folder) for folder in unshared_folders(PosixDisk(data_dir)))
     for port, tls in (

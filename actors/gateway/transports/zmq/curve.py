@@ -15,6 +15,7 @@ import zmq
 from config.tls import CurveConfig
 from protocol.curve import KeyFile, read_key_file
 from protocol.errors import ConfigError
+from protocol.files import is_dir
 
 KEY_FILES_MAX: Final = 10_000
 
@@ -79,7 +80,7 @@ def check_curve(config: CurveConfig) -> None:
     if not zmq.has("curve"):
         raise ConfigError("curve: this libzmq was built without CURVE; install pyzmq from PyPI")
     load_own_keys(config)
-    if config.client_keys_dir and not Path(config.client_keys_dir).is_dir():
+    if config.client_keys_dir and not is_dir(Path(config.client_keys_dir)):
         raise ConfigError(f"client_keys_dir {config.client_keys_dir}: there is no such directory")
 
 
