@@ -329,7 +329,8 @@ class BackupActor:
             yield from self._read_after_hold(last)
             last, is_replaced = Point(*read.end or last), read.is_foreign or self._is_held
             if is_replaced or read.generation != self._generation.began_ms or last.term > self._term > 0:
-                self._is_relieved = True
+                self._served = max(self._served, last_write(more))
+                self._is_relieved = not self._beats.successor or self._served <= self._end.index
                 return  # the next actor chooses anew
             self._last = max(self._last, last)
             if read.is_cut:

@@ -457,6 +457,22 @@ def test_hold_ends_only_with_a_listing_that_has_no_successor(*, is_successor: bo
     assert leader._actor._report().checked == (0 if is_successor else 2)
 
 
+@pytest.mark.parametrize("writes", [0, 1])
+def test_replaced_node_reports_and_does_not_cede_the_writes_of_its_last_read(writes: int) -> None:
+    leader = Leader(GENERATION.began_ms, restores=True)
+    store = leader.store
+    store.describe(1000)
+    leader.read = leader.read.model_copy(update={"lineage": store.lineage, "voters": (1,)})
+    leader.run(7000)
+    store.branch(Origin.RESTORE, 1000, is_successor=True)
+    store.archive.write_note(store.generation, "seen", 0)
+    store.put(b"not", b"archived")
+    last_read = {"entries": tuple(store.entries[-1:]), "end": store.point} if writes else {}
+    leader.read = leader.read.model_copy(update={"hold": 2, **last_read})
+    assert len(left_behind(leader.run(7000))) == writes
+    assert bool(store.archive.catalog().histories[GENERATION].about.ceded_at) != writes
+
+
 def test_second_voter_is_reported_as_noted_only_when_the_note_is_written() -> None:
     """That report ends the fence, and a successor that can read the old note waits for nobody."""
     leader = Leader(GENERATION.began_ms, restores=True)
