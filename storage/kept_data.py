@@ -17,6 +17,7 @@ from zlib import crc32
 from pydantic import TypeAdapter
 
 from protocol.damage import RepairStory
+from protocol.errors import DiskFailed
 from storage.engine.disk import Disk, read_file, write_file
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 from storage.wal.reader import WAL_DIR
@@ -64,9 +65,15 @@ def kept_folders(disk: Disk) -> dict[int, str]:
 
 
 def unshared_folders(disk: Disk) -> list[str]:
-    """Return the marked folders that have data, oldest first. A damaged mark counts too."""
-    contents = {folder: disk.list(folder) for folder in kept_folders(disk).values() if _is_marked(disk, folder)}
-    return [folder for folder, names in contents.items() if any(not name.startswith(MARK_FILE) for name in names)]
+    """Return the marked folders that have data, oldest first. A damaged mark and an unreadable folder count too."""
+    return [folder for folder in kept_folders(disk).values() if _may_be_unshared(disk, folder)]
+
+
+def _may_be_unshared(disk: Disk, folder: str) -> bool:
+    try:
+        return _is_marked(disk, folder) and any(not name.startswith(MARK_FILE) for name in disk.list(folder))
+    except DiskFailed:
+        return True
 
 
 def read_mark(disk: Disk, folder: str) -> Unshared | None:

@@ -278,7 +278,10 @@ class PosixDisk:
             raise _failed("list", self.root / path, error) from error
 
     def exists(self, path: str) -> bool:
-        return exists(self.root / path)
+        try:
+            return exists(self.root / path)
+        except OSError as error:
+            raise _failed("stat", self.root / path, error) from error
 
     def free_bytes(self) -> int:
         """Return the free space of the file system, without what it reserves for root."""

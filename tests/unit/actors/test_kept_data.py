@@ -374,3 +374,10 @@ def test_known_loss_and_its_mark_outlast_a_restart(tmp_path: Path) -> None:
     with closing(opened(tmp_path)) as directory, pytest.raises(Damaged) as raised:
         directory.open()
     assert (raised.value.damage, raised.value.unshared_after) == (Damage.OUTDATED, 0)
+
+
+def test_folder_that_cannot_be_read_is_still_a_finding(tmp_path: Path) -> None:
+    (tmp_path / "damaged.1" / STORE_DIR).mkdir(parents=True)
+    assert unshared_folders(PosixDisk(tmp_path)) == []
+    with mock.patch("os.stat", side_effect=OSError(errno.EACCES, "Permission denied")):
+        assert unshared_folders(PosixDisk(tmp_path)) == ["damaged.1"]
