@@ -451,6 +451,7 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None, now_ms:
         store.engine.write([closed_gap(revision or store.revision, store.unix_ms, now_ms)])
     store.save_counts()
     state = store.state()._replace(applied=Index(store.applied + 1), term=Term(term))
+    state = state._replace(size=state.size_in_use)  # the log has no defragmentations, so the old peak would be back
     if revision is not None:
         cursor = Revision(store.cursor if store.compacting else max(store.finished, 0))
         state = state._replace(revision=Revision(revision), compacted=Revision(revision), cursor=cursor)

@@ -22,7 +22,7 @@ from backup.bucket import BucketFailed, BucketFull, check_url, open_bucket
 from backup.catalog import ArchiveError, History, Target
 from backup.names import Generation, Point
 from backup.reading import check_clock
-from backup.replay import Replay, finish, store_hash_slices
+from backup.replay import Replay, begin_new_cluster, finish, store_hash_slices
 from config.cluster import StorageConfig
 from protocol import commands
 from protocol.commands import CommandKind, encode_batch
@@ -70,6 +70,17 @@ class World(Recorder):
 
 def hash_of(store: MvccStore) -> int:
     return finish(store_hash_slices(store.engine))
+
+
+def test_a_new_cluster_counts_no_freed_space_for_its_quota() -> None:
+    world = World()
+    for _ in range(3):
+        world.put(b"large", bytes(100_000))
+    world.compact(world.store.revision)
+    world.seconds(1)
+    restored = world.restore()
+    assert restored.size > 300_000
+    assert begin_new_cluster(restored, restored.term + 1, None, 0).size < 110_000
 
 
 def test_each_index_and_time_restores_keys_leases_and_users() -> None:
