@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
 
@@ -313,8 +313,7 @@ def revision_at(time: datetime, *, timeout_s: float | None = None) -> Call[int]:
         Unsupported: the server is etcd, which records no times.
         ValueError: it is a local time that occurs twice, or not at all.
     """
-    unix_ms, now_ms = ((each - history.EPOCH) // timedelta(milliseconds=1) for each in (aware(time), datetime.now(UTC)))
-    request = history.Time(unix_ms=unix_ms, now_ms=now_ms)
+    request = history.Time(unix_ms=history.unix_ms_of(aware(time)), now_ms=history.unix_ms_of(datetime.now(UTC)))
     return Call(history.REVISION_AT.number, encode(request), _read_revision, True, timeout_s)
 
 

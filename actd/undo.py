@@ -20,7 +20,7 @@ import msgpack
 from actd.aio import AsyncClient
 from actd.calls import Key, expiring, prefix_range
 from actd.clocks import check_clocks
-from actd.errors import Compacted, LeaseNotFound, TooLarge, Unsupported
+from actd.errors import Compacted, DoubtfulTime, LeaseNotFound, TooLarge, Unsupported
 from actd.moments import Moment
 from actd.results import KeyValue
 from actd.txn import Delete, Put, mod_revision
@@ -116,10 +116,12 @@ class Undo:
 
         Raises:
             DoubtfulTime: also if the cluster's clock is unknown, or gives the time another revision than this one,
-                or than that of the backup's bucket.
+                or than that of the backup's bucket; and for a time before the first write.
         """
         if isinstance(moment, datetime):
             await check_clocks(self.client, None if self.only_backup else moment, is_for_writing=True)
+            if not self.only_backup and await self._is_before_first_write(moment):
+                raise DoubtfulTime(1, 1, "that time is before the first write; to delete all keys, give revision 1")
         compared, batch = 0, []
         async for key, old, now in _joined(self._pairs_at(moment), self._present()):
             batch += [(key, old, now)] * (old != now)
@@ -129,6 +131,11 @@ class Undo:
             compared += 1
             self.on_progress(compared)
         await self._plan_returns(batch)
+
+    async def _is_before_first_write(self, moment: datetime) -> bool:
+        with contextlib.suppress(Compacted, DoubtfulTime):
+            return await self.client.revision_at(moment) == 1
+        return False
 
     async def _plan_returns(self, batch: list[_Versions]) -> None:
         for key, old, now in await self._with_v2_leases(batch):

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
+from protocol.documents.history import unix_ms_of
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import NodeError
 from protocol.timeline import LINEAGE_MAX, Lineage, Origin, Timeline, covers, has_fork
@@ -145,7 +146,7 @@ class Target(NamedTuple):
     def of(cls, moment: int | datetime | None) -> Target:
         if not isinstance(moment, datetime):
             return cls(revision=moment)
-        return cls(unix_ms=round(moment.timestamp() * 1000), now_ms=round(datetime.now(UTC).timestamp() * 1000))
+        return cls(unix_ms=unix_ms_of(moment), now_ms=unix_ms_of(datetime.now(UTC)))
 
     @property
     def is_end(self) -> bool:

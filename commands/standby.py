@@ -48,6 +48,7 @@ from commands.local_node import DataDir
 from commands.pki import console
 from commands.pki.directory import CLIENT_PORT
 from commands.restore import NewNode, restoring
+from protocol.documents.history import unix_ms_of
 from protocol.errors import ConfigError, NodeError
 from protocol.feed import SourceState
 from protocol.timeline import Origin
@@ -248,7 +249,7 @@ class Promotion:
                 raise ConfigError(f"--to: {error}") from None
             if not isinstance(moment, datetime):
                 raise ConfigError("--to: give end, readable, here or a time; `actd restore` takes a revision")
-            self._until_ms = round(moment.timestamp() * 1000)
+            self._until_ms = unix_ms_of(moment)
 
     def look(self, state: SourceState, *, force: bool) -> list[str]:
         """Return what may be lost, as lines of the plan. Raises `NodeError` if the source runs, or --to is not met."""

@@ -18,6 +18,11 @@ Position = tuple[_Number, _Number]
 """A revision, and the number of a change within it."""
 
 
+def unix_ms_of(moment: datetime) -> int:
+    """Return the millisecond in which a moment lies, so that the history and the backup read it alike."""
+    return round(moment.timestamp() * 1_000_000) // 1000
+
+
 class Time(Document):
     """Asks for the revision that the store had at this millisecond. `now_ms` is the asker's clock. Any user may ask."""
 

@@ -212,6 +212,14 @@ def test_undo_takes_no_time_if_the_clock_of_the_cluster_is_unknown(status: objec
         asyncio.run(plan.plan_return(datetime.now(UTC)))
 
 
+def test_undo_takes_no_time_before_the_first_write() -> None:
+    client = AsyncMock()
+    client.member_status.return_value = MemberStatus(time=time.time())
+    client.revision_at.return_value = 1
+    with undo.Undo(client, b"") as plan, pytest.raises(RequestRefused, match="before the first write"):
+        asyncio.run(plan.plan_return(datetime.now(UTC)))
+
+
 def test_undo_to_a_time_asks_and_spares_later_work(client: Client) -> None:
     living, ended = client.lease_grant(600).lease, client.lease_grant(600).lease
     for key in ("same", "deleted", "wrong", "recreated", "twice"):

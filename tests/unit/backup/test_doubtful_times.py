@@ -2,6 +2,7 @@
 
 import random
 import re
+from datetime import UTC, datetime
 from functools import partial
 from unittest import mock
 
@@ -178,6 +179,10 @@ def test_no_revision_is_named_for_a_time_whose_writes_may_be_lost(origin: Origin
     times = (story.made_ms[3] + 500, story.made_ms[4] + 500, story.made_ms[gap + 1] - 500, story.made_ms[gap + 1])
     found = [revisions_at(world.store.engine, world.store.state(), each) for each in times]
     assert found == [(3, 3), (gap, gap + 1), (gap, gap), (gap + 1, gap + 1)]
+
+
+def test_a_time_means_the_millisecond_in_which_it_lies() -> None:
+    assert [Target.of(datetime(1970, 1, 1, 0, 0, 7, us, UTC)).unix_ms for us in (0, 999, 1000)] == [7000, 7000, 7001]
 
 
 def test_a_restore_of_cluster_version_0_3_has_its_gap_too() -> None:
