@@ -35,7 +35,7 @@ from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
 from storage.engine.errors import classifying
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import MARK_FILE, read_mark, unshared_folders
+from storage.kept_data import KEPT_DIR, MARK_FILE, read_mark, unshared_folders
 from storage.mvcc import records
 from storage.mvcc.stamps import last_doubt, stamp_of
 from storage.mvcc.store import MvccStore
@@ -258,7 +258,7 @@ def export(
         after, without_log = mark.after, not mark.store and not mark.after and not os.path.lexists(folder / WAL_DIR)
     elif not any(exists(folder / name) for name in (WAL_DIR, STORE_DIR)):
         raise StartRefused(f"{folder}: has neither a log nor a store; `actd unshared list DATA_DIR` names the folders")
-    elif exists(folder / LOCK_FILE):
+    elif exists(folder / LOCK_FILE) and not KEPT_DIR.fullmatch(folder.resolve().name):  # `actd snapshot` leaves one
         raise StartRefused(f"{folder}: is a data directory; give one of its folders damaged.N")
     put, deleted, rights = export_writes(folder, file, after, uses_log=not without_log, skips=readable)
     typer.echo(f"{file}: keys with a value: {put:,}, deleted keys: {deleted:,}")

@@ -121,6 +121,12 @@ def test_export_after_the_first_and_the_last_index(tmp_path: Path, after: int, e
     assert exported(old_data(tmp_path, 6, after=after)) == expected
 
 
+def test_lock_that_a_snapshot_leaves_makes_no_data_directory_of_the_folder(tmp_path: Path) -> None:
+    folder = old_data(tmp_path, 6)
+    (folder / "lock").touch()
+    assert exported(folder, "--all") == ALL
+
+
 def test_export_prints_the_last_users_and_roles(tmp_path: Path) -> None:
     folder = old_data(tmp_path, 2, after=2, writes=("a=1", "+shared", "+later", "b=1"))
     printed = command("export", folder, tmp_path / "export").splitlines()[2:]
