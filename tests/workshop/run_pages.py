@@ -27,7 +27,7 @@ from pathlib import Path
 from workshop_pages import File, ReadersValues, Step, steps_of
 
 ROOT = Path(__file__).parents[2]
-LEFT_OUT = {".git", ".venv", "data", "build", "dist"}
+LEFT_OUT = {".git", ".python", ".venv", "data", "build", "dist"}
 HERE, INSIDE, WRITE = "--here", "--inside", "--write"
 END = "\x1e"
 """Each terminal prints it after a command, with the exit status."""

@@ -101,6 +101,18 @@ def test_command_in_a_python_without_the_dependencies_names_bin_setup() -> None:
     assert re.fullmatch(r"actd is not installed .*: run bin/setup, .*\n", done.stderr)
 
 
+def test_setup_with_another_python_names_the_right_one_and_changes_nothing(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "bin", tmp_path / "bin")
+    (tmp_path / ".python-version").write_text("3.99\n")
+    for name in ("pyproject.toml", "bin/__init__.py"):  # the script hashes them
+        (tmp_path / name).touch()
+    (tmp_path / ".venv").mkdir()
+    environment = os.environ | {"PYTHON": sys.executable}
+    done = subprocess.run([tmp_path / "bin/setup"], env=environment, capture_output=True, text=True)
+    assert (done.returncode, "put python3.99 on the PATH" in done.stderr) == (1, True)
+    assert (tmp_path / ".venv").is_dir()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("script", sorted(path.name for path in (ROOT / "bin").iterdir()))
 def test_scripts_explain_an_unknown_option(tmp_path: Path, script: str) -> None:
