@@ -452,11 +452,13 @@ class NodeDirectory:
         return self._connect([own, *other] if own in self.root.endpoints() else [*other, own], timeout_s)
 
     def clocks_ahead_s(self) -> list[float]:
-        """Return by how much the clock of each member is ahead of this one; nothing if the node does not tell."""
+        """Return by how much the clock of each member is ahead of this one; nothing unless most voters are known."""
         if self.has_leader:
             with suppress(ActdError), self.client(ASKING_S) as client:
-                links = client.member_status().links
-                return [0.0, *[each.clock_ahead_s for each in links if each.clock_ahead_s is not None]]
+                ahead_s = {each.member: each.clock_ahead_s for each in client.member_status().links}
+                voters = [f"{each.id:x}" for each in client.members(linearizable=False) if not each.is_learner]
+                if 2 * sum(ahead_s.get(each, 0) is not None for each in voters) > len(voters):
+                    return [0.0, *[each for each in ahead_s.values() if each is not None]]
         return []
 
     def _local_view(self) -> tuple[int, int, int] | None:

@@ -58,6 +58,9 @@ ROTATION_S_MAX: Final = 300.0
 """For so long a rotation whose machine has vanished keeps others from beginning."""
 ROTATION_WAIT_S: Final = 1.0
 """For the connection of a rotation that has just ended."""
+STEP_S_MAX: Final = 2.0
+MEASURING_S: Final = 10.0
+"""Within this time the pings replace all their samples of the other clocks, and the status has the result."""
 
 
 def listen(address: Address) -> socket.socket:
@@ -69,6 +72,28 @@ def listen(address: Address) -> socket.socket:
         raise ConfigError(f"cannot listen on {address.host_port}: {error.strerror}; {remedy}") from error
     listener.listen()
     return listener
+
+
+class Clock:
+    """This machine's clock, which can be set at any time."""
+
+    def __init__(self, node: NodeDirectory) -> None:
+        self._node, self._is_set = node, False
+        self._since_s = time.monotonic()
+        self._origin_s = time.time() - self._since_s
+
+    @property
+    def steady_s(self) -> float:
+        """For how long it is known not to have been set, as of the last `others_ahead_s`."""
+        return time.monotonic() - self._since_s
+
+    def others_ahead_s(self) -> list[float]:
+        """Return `clocks_ahead_s`; nothing while those can have been measured before this clock was set."""
+        ahead_s, now_s = self._node.clocks_ahead_s(), time.monotonic()
+        origin_s = time.time() - now_s
+        if abs(origin_s - self._origin_s) > STEP_S_MAX:
+            self._origin_s, self._since_s, self._is_set = origin_s, now_s, True
+        return [] if self._is_set and self.steady_s < MEASURING_S else ahead_s
 
 
 class Keeper:
@@ -85,7 +110,7 @@ class Keeper:
         every_level = structlog.make_filtering_bound_logger(logging.DEBUG)
         self._audit = structlog.wrap_logger(None, wrapper_class=every_level, actor="keeper")
         """For who gets keys, or tries to. No log level hides that."""
-        self._started_s = time.monotonic()
+        self._clock = Clock(self._node)
         self._user_failures: dict[str, str] = {}
         self._callers: list[str] = []
         """The host of each open connection."""
@@ -174,7 +199,7 @@ class Keeper:
     def _end_graces(self) -> None:
         """Once the members' clocks say that a grace is over, this one has no say. Alone it makes nothing final."""
         authorities = self._node.authorities()
-        if authorities.graces_until(sys.float_info.max) and len(ahead_s := self._node.clocks_ahead_s()) > 1:
+        if authorities.graces_until(sys.float_info.max) and len(ahead_s := self._clock.others_ahead_s()) > 1:
             for each in authorities.graces_until(time.time() + statistics.median_low(ahead_s)):
                 each.predecessors_end_s = 0
                 self._node.merge(authorities)
@@ -302,8 +327,8 @@ class Keeper:
         self._audit.info("join_token_used", caller=caller.host, peer_url=request.peer_url)
         if request.peer_url and not self._node.has_leader:
             return port.Reply(refusal="this member has no leader; see `actdctl doctor` there", is_temporary=True)
-        left_s, uptime_s = Token.parse(request.token).end_s - time.time(), time.monotonic() - self._started_s
-        if doubt := _doubt_of_end(left_s, self._node.clocks_ahead_s(), uptime_s):
+        left_s, ahead_s = Token.parse(request.token).end_s - time.time(), self._clock.others_ahead_s()
+        if doubt := _doubt_of_end(left_s, ahead_s, self._clock.steady_s):
             self._audit.warning("join_token_refused", caller=caller.host, reason=doubt.partition(";")[0])
             return port.Reply(refusal=doubt, is_temporary=True)
         with self._node.client(CALL_S_MAX) as client:
@@ -347,11 +372,11 @@ class Keeper:
         return port.Reply(certificates=files, members=list(members))
 
 
-def _doubt_of_end(left_s: float, ahead_s: list[float], uptime_s: float) -> str:
+def _doubt_of_end(left_s: float, ahead_s: list[float], steady_s: float) -> str:
     """Return why a token may be valid only because this clock is behind; "" if nothing suggests that."""
     if ahead_s and left_s < statistics.median_high(ahead_s):
         return "the token has expired by the clocks of the other members; set the clock of this one"
-    if not ahead_s and not 0 <= TOKEN_TTL_S - left_s <= uptime_s + 1:
+    if not ahead_s and not 0 <= TOKEN_TTL_S - left_s <= steady_s + 1:
         return "this member cannot compare its clock; run `actd token` there now, without --ttl"
     return ""
 

@@ -26,6 +26,7 @@ from commands import init, join, join_token, renew, rotate
 from commands.pki import directory, keeper, port
 from commands.pki.authorities import AUTHORITIES_MAX, SIDES, Authorities, Authority, Side
 from commands.pki.directory import NodeDirectory, new_member
+from protocol.documents.status import Link
 from protocol.errors import ConfigError
 from protocol.protobuf.rpc_pb2 import ResponseHeader, StatusResponse
 
@@ -467,7 +468,29 @@ def test_clock_that_is_ahead_makes_no_token(nodes: list[NodeDirectory], ahead_s:
     ],
 )
 def test_clock_that_is_behind_revives_no_token(left_s: int, ahead_s: list[float], *, is_valid: bool) -> None:
-    assert (not keeper._doubt_of_end(left_s, ahead_s, uptime_s=10)) == is_valid
+    assert (not keeper._doubt_of_end(left_s, ahead_s, steady_s=10)) == is_valid
+
+
+@pytest.mark.parametrize("step_s", [-HOUR_S, HOUR_S])
+def test_comparisons_from_before_a_clock_was_set_do_not_count(step_s: int) -> None:
+    now_s, unix_s = [0.0], [1e9]
+    with mock.patch.object(keeper, "time", SimpleNamespace(monotonic=lambda: now_s[0], time=lambda: unix_s[0])):
+        clock, found = keeper.Clock(mock.Mock(**{"clocks_ahead_s.return_value": [0, 0]})), []
+        for passed_s, set_s in ((1, 0), (500, step_s), (keeper.MEASURING_S, 0)):
+            now_s[0], unix_s[0] = now_s[0] + passed_s, unix_s[0] + passed_s + set_s
+            found.append((clock.others_ahead_s(), clock.steady_s))
+    assert found == [([0, 0], 1), ([], 0), ([0, 0], keeper.MEASURING_S)]
+
+
+@pytest.mark.parametrize(("voters", "second_s", "known"), [(3, None, []), (3, 9, [0, 9]), (1, None, [0])])
+def test_clocks_are_known_only_with_those_of_most_voters(
+    nodes: list[NodeDirectory], voters: int, second_s: int | None, known: list[int]
+) -> None:
+    client = mock.MagicMock()
+    client.__enter__().members.return_value = [Member(id=each, is_learner=each > voters) for each in (1, 2, 3)]
+    client.__enter__().member_status().links = (Link(member="2", clock_ahead_s=second_s), Link(member="3"))
+    with mock.patch.multiple(NodeDirectory, has_leader=True, client=mock.Mock(return_value=client)):
+        assert nodes[0].clocks_ahead_s() == known
 
 
 def test_recipients_must_still_be_a_quorum_after_the_confirmation() -> None:
