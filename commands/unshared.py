@@ -129,12 +129,12 @@ def _earlier_revision(store: MvccStore, entries: Sequence[Entry], after: int) ->
     """Return the revision at an index that the store has passed.
 
     The store knows the time of each revision, but not its index. Sure times never decrease, so they tell the
-    revisions apart if they rise at `after`.
+    revisions apart if each write after that index is later than all entries up to it.
     """
     if not entries or entries[0].index > after + 1:
         raise StartRefused(f"the old log no longer has the entries after {after}. {_USE_ALL}")
-    later = next((each for each in entries if after < each.index <= store.applied and each.kind in _WRITING), None)
-    if later is None:
+    later_ms = [time_of(each) or 0 for each in entries if after < each.index <= store.applied and each.kind in _WRITING]
+    if not later_ms:
         return store.revision
     shared_ms = max((time_of(each) or 0 for each in entries if each.index <= after), default=0)
     doubt, revision = last_doubt(store.engine), int(store.revision)
@@ -142,10 +142,10 @@ def _earlier_revision(store: MvccStore, entries: Sequence[Entry], after: int) ->
         revision = stamp.first - 1
     is_own_gap = doubt is not None and doubt.last < doubt.first and doubt.after_ms <= shared_ms  # that of the recovery
     is_doubtful = doubt is not None and doubt.until_ms >= shared_ms and not is_own_gap
-    is_timed = not is_doubtful and 0 < shared_ms < (time_of(later) or 0) and shared_ms <= store.unix_ms
+    is_timed = not is_doubtful and 0 < shared_ms < min(later_ms) and shared_ms <= store.unix_ms
     # A restore begins the log, at a revision that has no time.
     oldest = stamp_of(store.engine, revision + 1)
-    is_restored = not shared_ms and 0 < (time_of(later) or 0) <= (oldest.unix_ms if oldest else store.unix_ms)
+    is_restored = not shared_ms and 0 < later_ms[0] <= (oldest.unix_ms if oldest else store.unix_ms)
     if not (is_timed or is_restored):
         raise StartRefused(f"the old store does not tell which of its revisions follow entry {after}. {_USE_ALL}")
     if revision < store.compacted:

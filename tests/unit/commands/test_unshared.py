@@ -5,6 +5,7 @@ import random
 import shutil
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -53,12 +54,20 @@ def entry(index: int, write: str, unix_ms: int) -> Entry:
 
 
 def old_data(
-    path: Path, applied: int, *, cut: int = 1, after: int = AFTER, writes: Sequence[str] = WRITES, step_ms: int = 1
+    path: Path,
+    applied: int,
+    *,
+    cut: int = 1,
+    after: int = AFTER,
+    writes: Sequence[str] = WRITES,
+    step_ms: int = 1,
+    times: Sequence[int] = (),
 ) -> Path:
     """Return a marked folder whose store has `applied` entries, and whose log has those after `cut`."""
     data = path / "data"
     data.mkdir()
-    entries = [entry(index, write, 1000 + index * step_ms) for index, write in enumerate(writes, 1)]
+    times = times or [1000 + index * step_ms for index in range(1, len(writes) + 1)]
+    entries = [entry(index, write, times[index - 1]) for index, write in enumerate(writes, 1)]
     with closing(Wal.open(PosixDisk(data), WalOwner(ClusterId(1), MemberId(1), StoreId(5)), 1 << 16)) as log:
         if cut:
             log.set_mark(LogMark(Index(cut), Term(1), b"", "installed"))
@@ -131,6 +140,15 @@ def test_export_prints_the_last_users_and_roles(tmp_path: Path) -> None:
     folder = old_data(tmp_path, 2, after=2, writes=("a=1", "+shared", "+later", "b=1"))
     printed = command("export", folder, tmp_path / "export").splitlines()[2:]
     assert printed == ["  authentication is disabled", "  role 'later' has []", "  role 'shared' has []"]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_export_is_exact_or_refused_however_the_clocks_have_jumped(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    times = list(accumulate((rng.choice((1, 1000, 1000, 20_000, -20_000)) for _ in WRITES), initial=10**9))
+    folder = old_data(tmp_path, 100, times=times)
+    result = CliRunner().invoke(unshared.app, ["export", str(folder), str(tmp_path / "first")])
+    assert "does not tell" in result.output or exported(folder) == UNSHARED
 
 
 def test_export_of_a_restored_side_begins_at_the_revision_without_a_time(tmp_path: Path) -> None:
