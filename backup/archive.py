@@ -108,6 +108,8 @@ class Archive:
         """The name and size of a file that has shown that the bucket delivers. It saves a listing for each bad one."""
         self.damaged: dict[str, str] = {}
         """What was wrong with files that were listed or read, by name."""
+        self._ever_damaged: set[str] = set()
+        self._has_new_damage = False
 
     def twin(self) -> Archive:
         """Return an archive that knows what this one does, for calls beside those of another thread."""
@@ -125,7 +127,7 @@ class Archive:
 
     def forget(self) -> None:
         """Read all files anew, as a restore would."""
-        self._contents, self._intact = {}, set()
+        self._contents, self._intact, self._has_new_damage = {}, set(), False
 
     def catalog(self, cluster: int | None = None, *, is_for_node: bool = False) -> Catalog:
         """Return what the archive has now: all, or a cluster and its relatives, since a restore can change the id.
@@ -134,10 +136,13 @@ class Archive:
         """
         stored = self._bucket.list("" if cluster is None and not is_for_node else names.FORMAT_DIR)
         files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
+        if self._has_new_damage:  # it can have hit the files that were read before, too
+            self.forget()
         unread, self._unread = self._unread, set()
         self.damaged = {name: why for name, why in self.damaged.copy().items() if name in stored and name not in unread}
         self._contents = {name: content for name, content in self._contents.items() if name in stored}
-        self._intact, self._written = (each.copy().intersection(stored) for each in (self._intact, self._written))
+        known = (self._intact, self._written, self._ever_damaged)
+        self._intact, self._written, self._ever_damaged = (each.copy().intersection(stored) for each in known)
         self._check_files([file for _, file in files if isinstance(file, Note)], stored)
         listed = {generation for generation, _ in files}
         files = files if cluster is None else self._of_relatives(files, cluster)
@@ -523,6 +528,8 @@ class Archive:
 
     def damage(self, name: str, reason: str) -> FileDamaged:
         """Note that a file is of no use, and return the error that says so."""
+        self._has_new_damage |= name not in self._ever_damaged
+        self._ever_damaged.add(name)
         self.damaged[name] = reason
         return FileDamaged(f"{name}: {reason}")
 

@@ -308,6 +308,10 @@ class History:
             self.damaged.setdefault(f"{self.generation.folder}/pieces/{name}", "is missing")
         return not lost
 
+    def may_share(self, vanished_ms: int) -> bool:
+        """Return whether a new copy can rely on the listed pieces. What has spoilt other files can have hit them."""
+        return self.copies[-1].taken_ms >= vanished_ms if self.copies else not (vanished_ms or self.damaged)
+
     def pieces_of(self, copy: Copy) -> set[str]:
         return {name for file in self.manifests[copy].files for name in file.pieces}
 

@@ -812,7 +812,7 @@ class BackupActor:
             arguments = (catalog, self._generation, self._disk, files, point, hashed, taken_ms)
             is_lasting = bool(wanted) or not is_sound
             # Whoever asks for a copy may know of damage, and a verification ends at the first that it finds.
-            is_fresh = bool(wanted) or self._is_doubted
+            is_fresh = bool(wanted) or self._is_doubted or not history.may_share(self._about.vanished_ms)
             steps = self._archive.write_copy(
                 *arguments,
                 is_lasting=is_lasting,

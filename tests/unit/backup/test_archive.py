@@ -17,7 +17,7 @@ import pyrage
 import pytest
 
 from backup import plans
-from backup.archive import Archive
+from backup.archive import Archive, FileDamaged
 from backup.bucket import BucketFailed, BucketFull, check_url, open_bucket
 from backup.catalog import ArchiveError, History, Target
 from backup.names import Generation, Point
@@ -81,6 +81,18 @@ def test_a_new_cluster_counts_no_freed_space_for_its_quota() -> None:
     restored = world.restore()
     assert restored.size > 300_000
     assert begin_new_cluster(restored, restored.term + 1, None, 0).size < 110_000
+
+
+def test_one_damaged_file_has_the_others_read_again_and_ends_the_sharing_of_pieces() -> None:
+    world = World()
+    (log,) = world.seconds(1)
+    (copy,) = world.history().copies
+    assert [world.history().may_share(each) for each in (0, copy.taken_ms, copy.taken_ms + 1)] == [True, True, False]
+    for name, data in world.bucket.items():
+        world.bucket[name] = bytes(len(data))
+    with pytest.raises(FileDamaged):
+        world.archive.get(log.name)
+    assert (world.history().copies, world.history().may_share(0)) == ([], False)
 
 
 def test_each_index_and_time_restores_keys_leases_and_users() -> None:

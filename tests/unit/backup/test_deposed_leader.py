@@ -554,6 +554,20 @@ def test_verification_reads_the_manifest_again() -> None:
     assert "backup_verification_failed" in [each.event for each in leader.run(5000) if isinstance(each, Log)]
 
 
+def test_copy_after_a_loss_shares_no_piece() -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.read = leader.read.model_copy(update={"voters": (1,), "unix_ms": leader.store.unix_ms + 1000})
+    leader.run(7000)  # past the first verification, which would find it too
+    leader.bucket.delete(next(each for each in leader.bucket if "/copies/" in each))
+    leader.run(Pace().tidy_ms + 2000)
+    store = leader.store
+    store.disk.make_dir(snapshot_path("backup-1"))
+    assert store.store.engine.checkpoint(snapshot_path("backup-1"))()
+    with patch.object(Archive, "write_copy", return_value=iter(())) as write_copy:
+        leader.run(2000, BackupCheckpointBuilt(name="backup-1", index=store.point.index, term=store.point.term))
+    assert write_copy.call_args.kwargs["is_fresh"]
+
+
 def test_stop_makes_a_copy_if_the_last_listing_shows_a_loss() -> None:
     leader = Leader(GENERATION.began_ms, restores=True)
     leader.read = leader.read.model_copy(update={"voters": (1,), "is_finishing": True})
