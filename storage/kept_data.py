@@ -10,7 +10,7 @@ only when a newer copy of all its parts is durable.
 
 import json
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -64,16 +64,26 @@ def kept_folders(disk: Disk) -> dict[int, str]:
     return dict(sorted((int(match[1]), name) for name in disk.list("") if (match := KEPT_DIR.fullmatch(name))))
 
 
+def _readable_folders(disk: Disk) -> Iterator[str]:
+    """Yield those that can be compared or deleted. Another one is a finding, and stops no member."""
+    for folder in kept_folders(disk).values():
+        try:
+            disk.list(folder)
+            for name in (MARK_FILE, COMPARED_FILE):
+                disk.exists(f"{folder}/{name}")
+        except DiskFailed:
+            continue
+        yield folder
+
+
 def unshared_folders(disk: Disk) -> list[str]:
     """Return the marked folders that have data, oldest first. A damaged mark and an unreadable folder count too."""
-    return [folder for folder in kept_folders(disk).values() if _may_be_unshared(disk, folder)]
+    readable = set(_readable_folders(disk))
+    return [each for each in kept_folders(disk).values() if each not in readable or _has_marked_data(disk, each)]
 
 
-def _may_be_unshared(disk: Disk, folder: str) -> bool:
-    try:
-        return _is_marked(disk, folder) and any(not name.startswith(MARK_FILE) for name in disk.list(folder))
-    except DiskFailed:
-        return True
+def _has_marked_data(disk: Disk, folder: str) -> bool:
+    return _is_marked(disk, folder) and any(not name.startswith(MARK_FILE) for name in disk.list(folder))
 
 
 def read_mark(disk: Disk, folder: str) -> Unshared | None:
@@ -150,7 +160,7 @@ def move_aside(
         disk.rename(name, f"{kept}/{name}")
         disk.sync_dir(kept)
         disk.sync_dir(".")
-    for folder in kept_folders(disk).values() if supersedes else ():
+    for folder in _readable_folders(disk) if supersedes else ():
         parts = {name for name in (WAL_DIR, STORE_DIR) if disk.exists(f"{folder}/{name}")}  # a link can lead nowhere
         is_witness = _is_marked(disk, folder) or folder in uncompared_folders(disk)
         if folder != kept and parts.issubset(present) and not is_witness:
@@ -160,7 +170,7 @@ def move_aside(
 
 def uncompared_folders(disk: Disk) -> list[str]:
     """Return the folders whose log or store no copy has been compared with; the oldest first."""
-    folders = kept_folders(disk).values()
+    folders = _readable_folders(disk)
     return [each for each in folders if disk.exists(f"{each}/{LOGGED_FILE}") or has_uncompared_store(disk, each)]
 
 
@@ -170,7 +180,7 @@ def has_uncompared_store(disk: Disk, folder: str) -> bool:
 
 def behind_folders(disk: Disk) -> list[str]:
     """Return the folders of the stores that were only behind, and are not marked; the oldest first."""
-    folders = kept_folders(disk).values()
+    folders = _readable_folders(disk)
     return [each for each in folders if disk.exists(f"{each}/{BEHIND_FILE}") and not _is_marked(disk, each)]
 
 

@@ -87,6 +87,8 @@ class Predecessor:
         self._unix_ms = unix_ms
         self._slices: Generator[list[Effect]] | None = None
         self._is_only_witness = False
+        self._lacks_mark = False
+        """The only witness has contradicted the copy, and the disk has not taken that."""
         self._verify: Callable[[], list[Effect]] | None = None
         self._awaited: LogPosition | None = None
         """The comparison rests until the copy has left this term, or has reached this index."""
@@ -105,7 +107,7 @@ class Predecessor:
         if self._slices is not None:
             self._slices.close()
         self._slices, self._is_only_witness, self._verify, self._awaited = None, False, None, None
-        self._awaits_binding = False
+        self._awaits_binding = self._lacks_mark = False
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
@@ -147,10 +149,12 @@ class Predecessor:
         return self._disk.exists(f"{folder}/{BEHIND_FILE}")
 
     def _is_held(self) -> bool:
-        disk = self._disk
-        folders = filter(self._has_no_other, unshared_folders(disk))
-        marks = [read_mark(disk, each) for each in folders]
-        return any(mark and mark.reason.startswith(CONTRADICTED) for mark in marks)
+        """What cannot be written or read ends no hold."""
+        try:
+            marks = [read_mark(self._disk, each) for each in filter(self._has_no_other, unshared_folders(self._disk))]
+        except DiskFailed:
+            return True
+        return self._lacks_mark or any(mark is None or mark.reason.startswith(CONTRADICTED) for mark in marks)
 
     def _folder(self) -> str:
         """Return the folder of the last repair if its store or log is not compared yet; otherwise ""."""
@@ -185,11 +189,11 @@ class Predecessor:
 
     def _compare(self, folder: str, copy: Engine) -> Generator[list[Effect]]:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
-        what = failure = ""
+        what, failure, has_store = "", "", self._awaits(folder)
         is_finding = is_marked and not (mark and mark.after)  # with all its data
         if not is_finding or (self._was_behind(folder) and self._has_no_other(folder)):
             try:
-                if self._awaits(folder):
+                if has_store:
                     what = yield from self._compare_store(folder, copy, is_marked=is_marked)
             except Exception as error:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
@@ -213,6 +217,7 @@ class Predecessor:
                 self._disk.remove(logged)
             delete_behind(self._disk, spared=uncompared_folders(self._disk))
         if what:
+            self._lacks_mark |= has_store and self._is_only_witness and not self._is_held()
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:
             yield [Log("warning", "copy_not_compared", {"kept": folder, "reason": failure})]

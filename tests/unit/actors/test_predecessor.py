@@ -1,5 +1,6 @@
 """A store that a copy has replaced is marked if the two contradict each other, and only then."""
 
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from backup.replay import begin_new_cluster
 from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
+from protocol.errors import DiskFailed
 from protocol.messages.raft_applier import DirectoryBound
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.timeline import EMPTY_LINEAGE, Times, branched
@@ -432,6 +434,34 @@ def test_only_witness_confirms_a_copy_after_the_comparison_or_a_dismissal(tmp_pa
         (tmp_path / KEPT / MARK_FILE).unlink(missing_ok=True)
         predecessor.confirm(copy, verify)
         assert verify.called
+
+
+@pytest.mark.parametrize("fault", ["full disk", "damaged mark", "unreadable folder"])
+def test_fault_of_the_mark_ends_no_hold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    copy, verify = store_with(tmp_path, "store", [put("last", "900")]), Mock(return_value=[])
+    disk, opener = PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    with closing(copy.engine):
+        predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
+        predecessor.store_opened(copy, UNLIMITED_BYTES)
+        predecessor.note_only_witness()
+        if fault == "full disk":
+            monkeypatch.setattr(disk, "rename", Mock(side_effect=DiskFailed("no space")))
+        while predecessor.has_work(copy):
+            predecessor.advance(copy)
+        if fault == "damaged mark":
+            (tmp_path / KEPT / MARK_FILE).write_text("damaged")
+        elif fault == "unreadable folder":
+            monkeypatch.setattr(disk, "exists", partial(exists_outside_of_kept, disk.exists))
+            predecessor.store_opened(copy, UNLIMITED_BYTES)
+        predecessor.confirm(copy, verify)
+        assert (copy.is_unconfirmed, verify.called) == (True, False)
+
+
+def exists_outside_of_kept(exists: Callable[[str], bool], path: str) -> bool:
+    if path.startswith(f"{KEPT}/"):
+        raise DiskFailed(f"stat {path}: Permission denied")
+    return exists(path)
 
 
 def test_start_repeats_an_interrupted_comparison_but_not_a_dismissed_one(tmp_path: Path) -> None:
