@@ -46,13 +46,16 @@ def describe(error: Exception) -> str:
     return f"{line}; if the arguments are right, report it with {file.name}"
 
 
-def _refuse_empty(parameters: Sequence[Any], arguments: list[str]) -> None:
-    """An empty value, as from a variable that is not set, would mean the default in silence."""
+def _refuse_lost_values(parameters: Sequence[Any], arguments: list[str]) -> None:
+    """An empty value, as from a variable that is not set, would mean the default, and of two only the last counts."""
     options = [each for each in parameters if not (each.multiple or getattr(each, "is_flag", True))]
     empty = [name for name, value in pairwise(arguments) if not value]
     for name in (*empty, *(each[:-1] for each in arguments if each.endswith("="))):
         if any(name in each.opts for each in options):
             raise ConfigError(f"{name}: is empty; give a value, or leave it out")
+    given = [each.partition("=")[0] for each in arguments]
+    if repeated := [each.opts[0] for each in options if sum(map(given.count, each.opts)) > 1]:
+        raise ConfigError(f"{repeated[0]}: is given twice; give it once, a list with commas")
 
 
 class Command(typer.Typer):
@@ -69,7 +72,7 @@ class Command(typer.Typer):
         class Parser(typer.core.TyperCommand):
             def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
                 with reporting():
-                    _refuse_empty(self.params, args)
+                    _refuse_lost_values(self.params, args)
                 return super().parse_args(ctx, args)
 
         register = super().command(*arguments, cls=Parser, **options)

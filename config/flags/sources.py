@@ -113,6 +113,8 @@ def read_command_line(arguments: Sequence[str], table: Mapping[str, Flag]) -> di
         except ValueError as error:
             kind = "boolean value" if flag.kind is Kind.BOOLEAN else "value"
             raise CommandLineError(f'invalid {kind} "{value}" for flag -{name}: {error}') from None
+        if flag.is_actd_only and flag.kind is Kind.LIST and given.get(name, value) != value:  # in etcd the last wins
+            raise CommandLineError(f"flag -{name} is given twice; give it once, a list with commas")
         given[name] = value
     return given
 

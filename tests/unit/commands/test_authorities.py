@@ -272,6 +272,7 @@ def test_member_list_is_written_without_other_changes_to_the_configuration(tmp_p
         (init.app, ["--host=127.0.0.1", "--lifetime=1y"], "a number with s, m, h or d"),
         (init.app, ["--host=127.0.0.1", "--restore="], "--restore: is empty"),
         (init.app, ["--host=127.0.0.1", "--backup-recipients", ""], "--backup-recipients: is empty"),
+        (init.app, ["--host=127.0.0.1", "--backup-recipients=a", "--backup-recipients", "b"], "is given twice"),
         (join.app, ["127.0.0.1", "TOKEN"], "not a whole token"),
         (start.app, [], "has no node"),
         (user.app, ["root", "--prefix=/a"], "other than root"),

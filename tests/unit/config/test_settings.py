@@ -31,6 +31,10 @@ def test_command_line_follows_gos_rules(arguments: list[str], name: str, value: 
     [
         (["--colour=red"], "flag provided but not defined: -colour"),
         (["--name"], "flag needs an argument: -name"),
+        (
+            ["--backup-recipients=a", "--backup-recipients=b"],
+            "flag -backup-recipients is given twice; give it once, a list with commas",
+        ),
         (["serve"], '"serve" is not a valid flag'),
         (["AGE-SECRET-KEY-1QZ"], '"AGE-SECRET-KEY-..." is not a valid flag'),
         (["--pre-vote", "false"], '"false" is not a valid flag'),
