@@ -12,6 +12,7 @@ Invariant: that silence is found without comparing two clocks.
 
 import random
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import pairwise
@@ -166,7 +167,10 @@ def renewing(renew: Callable[[], object]) -> Iterator[None]:
     ended = threading.Event()
 
     def beat() -> None:
-        while not ended.wait(BEAT_MS / 1000):
+        while True:
+            time.sleep(BEAT_MS / 1000)  # `Event.wait` can last as much longer as the clock is set back
+            if ended.is_set():
+                return
             with suppress(BucketFailed):
                 renew()
 

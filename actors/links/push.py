@@ -436,8 +436,9 @@ class PushSocket:
                 self._prompt_attempts -= 1
             elif pause_first:
                 dial.attempt_began_at = 0.0
-                # Random, so that the members do not all connect at the same time.
-                cancelled.wait(self._pause_ms * self._rng.uniform(0.75, 1.25) / 1000)
+                # Random, so that the members do not all connect at the same time. No `Event.wait`: in some builds of
+                # Python it follows the time of day, so a clock that is set back would prolong it by as much.
+                time.sleep(self._pause_ms * self._rng.uniform(0.75, 1.25) / 1000)
                 self._pause_ms = min(2 * self._pause_ms, self._longest_pause_ms)
             pause_first = True
             for _ in self._addresses:

@@ -7,6 +7,7 @@ process is killed; a line that a full disk has cut does not spoil the next one.
 import json
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -71,7 +72,8 @@ class AuditFile:
     def _run(self) -> None:
         is_last = False
         while not is_last:
-            is_last = self._closing.wait(INTERVAL_S)
+            time.sleep(INTERVAL_S)  # `Event.wait` can last as much longer as the clock is set back
+            is_last = self._closing.is_set()
             if self._lines:
                 data = b"".join([self._lines.popleft() for _ in range(len(self._lines))])
                 self._append(data)
