@@ -25,7 +25,7 @@ COMMAND = re.compile(
 TOKEN = r"[0-9a-f]{32}\.\d+\.[0-9a-f]{32}"
 VARYING = {
     "id": r"\b(?:" + TOKEN + r"|[0-9a-f]{16}|[0-9a-f]{8}|\d{17,20})\b",
-    "revision": r"(?<=evision\" : )\d+|(?<=evision\":\")\d+|(?<=revision )\d+|(?<=Index\":)\d+",
+    "revision": r"(?<=evision\" : )\d+|(?<=evision\":\")\d+|(?<=revision )\d+|(?<=Index\":)\d+|^\d{10}(?=\t)",
     "term": r"(?<=Term\" : )\d+|(?<=term\":\")\d+",
     "time": r"\d{4}-\d\d-\d\d(?:T[\d:.]+(?:Z|[+-]\d\d:\d\d))?",
     "duration": r"\b\d+\.\d+ ?(?:µs|ms|s)\b",
