@@ -7,7 +7,7 @@ their deadline.
 import asyncio
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -270,7 +270,7 @@ def running(gateway: EchoGateway) -> Iterator[None]:
         assert last.opened.wait(60), "the gateway does not start"
         yield
     finally:
-        if thread.is_alive():
+        with suppress(RuntimeError):  # a test can have stopped it, and its loop closes before its thread ends
             gateway.asyncio_loop.call_soon_threadsafe(gateway.loop.stop)
         thread.join(60)
     assert gateway.halt is not None, "the loop ended without a reason"
