@@ -310,7 +310,16 @@ class History:
 
     def may_share(self, vanished_ms: int) -> bool:
         """Return whether a new copy can rely on the listed pieces. What has spoilt other files can have hit them."""
-        return self.copies[-1].taken_ms >= vanished_ms if self.copies else not (vanished_ms or self.damaged)
+        if not self.copies:
+            return not (vanished_ms or self.damaged)
+        return self.copies[-1].taken_ms >= vanished_ms and not self.has_spoilt_copy
+
+    @property
+    def has_spoilt_copy(self) -> bool:
+        """Whether a manifest after the last complete copy is damaged. A new copy ends that, also for an added file."""
+        after = self.copies[-1].point.index if self.copies else 0
+        spoilt = [file for file in self.files if isinstance(file, Copy) and file.name in self.damaged]
+        return any(after < file.point.index <= self.end.index for file in spoilt)
 
     def pieces_of(self, copy: Copy) -> set[str]:
         return {name for file in self.manifests[copy].files for name in file.pieces}

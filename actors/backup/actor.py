@@ -783,7 +783,7 @@ class BackupActor:
         history = self._history(catalog)
         # Recipients change because a key was lost or has leaked, so the old copy no longer counts.
         is_sound = self._is_whole and not self._is_doubted and history.recipients == self._archive.recipients
-        is_sound &= not history.hides_doubt
+        is_sound &= not (history.hides_doubt or history.has_spoilt_copy)
         if self._pace.has_hash_checks and history.copies:  # its maker may have been outvoted since
             is_sound &= history.manifests[history.copies[-1]].only_witness in (0, self._member)
         is_sound &= history.knows_skip(self._skipped) or self._copied > 0  # raft can have that of a replaced store

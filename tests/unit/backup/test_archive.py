@@ -95,6 +95,19 @@ def test_one_damaged_file_has_the_others_read_again_and_ends_the_sharing_of_piec
     assert (world.history().copies, world.history().may_share(0)) == ([], False)
 
 
+def test_spoilt_last_manifest_asks_for_one_copy_that_shares_nothing() -> None:
+    world = World()
+    world.seconds(1)
+    world.copy()
+    name = world.history().copies[-1].name
+    world.bucket[name] = bytes(len(world.bucket[name]))
+    world.archive.forget()
+    assert (world.history().has_spoilt_copy, world.history().may_share(0)) == (True, False)
+    world.seconds(1)
+    world.copy()
+    assert (world.history().has_spoilt_copy, world.history().may_share(0)) == (False, True)
+
+
 def test_each_index_and_time_restores_keys_leases_and_users() -> None:
     world, moments = World(), []
     steps = [
