@@ -55,7 +55,7 @@ def _refuse_lost_values(parameters: Sequence[Any], arguments: list[str]) -> None
             raise ConfigError(f"{name}: is empty; give a value, or leave it out")
     given = [each.partition("=")[0] for each in arguments]
     if repeated := [each.opts[0] for each in options if sum(map(given.count, each.opts)) > 1]:
-        raise ConfigError(f"{repeated[0]}: is given twice; give it once, a list with commas")
+        raise ConfigError(f"{repeated[0]}: is given twice; give it once (a list has commas)")
 
 
 class Command(typer.Typer):

@@ -112,7 +112,7 @@ def _is_marked(disk: Disk, folder: str) -> bool:
 def unfinished_folder(disk: Disk, store: int, names: Sequence[str]) -> str:
     """Return the marked folder that still waits for these files of the data directory `store`; "" if none does."""
     present = [name for name in names if disk.exists(name)]
-    for folder in reversed(kept_folders(disk).values()):
+    for folder in reversed(list(_readable_folders(disk))):
         mark = read_mark(disk, folder)
         if mark is not None and mark.store == store and not any(disk.exists(f"{folder}/{name}") for name in present):
             return folder
@@ -137,7 +137,7 @@ def new_folder(disk: Disk) -> str:
 def begun_folder(disk: Disk, names: Sequence[str]) -> str:
     """Return the last folder if it has the note of a log, and still waits for those `names` that exist; or ""."""
     folder = max(kept_folders(disk).items(), default=(0, ""))[1]
-    kept = disk.list(folder) if folder else []
+    kept = disk.list(folder) if folder in _readable_folders(disk) else []
     return folder if LOGGED_FILE in kept and not any(name in kept and disk.exists(name) for name in names) else ""
 
 

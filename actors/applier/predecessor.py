@@ -211,6 +211,8 @@ class Predecessor:
                 after, store = (mark.after, mark.store) if mark else (0, 0)
                 reason += "; `export --all` has all its keys" * (after > 0)
                 write_mark(self._disk, folder, Unshared(after, store, self._unix_ms() // 1000, reason))
+            if what and has_store and self._is_only_witness:  # the first attempt can have failed
+                write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
             if self._awaits(folder):
                 write_file(self._disk, f"{folder}/{COMPARED_FILE}", b"")
             if self._disk.exists(logged := f"{folder}/{LOGGED_FILE}"):

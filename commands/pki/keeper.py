@@ -377,7 +377,7 @@ def _doubt_of_end(left_s: float, ahead_s: list[float], steady_s: float) -> str:
     if ahead_s and left_s < statistics.median_high(ahead_s):
         return "the token has expired by the clocks of the other members; set the clock of this one"
     if not ahead_s and not 0 <= TOKEN_TTL_S - left_s <= steady_s + 1:
-        return "this member cannot compare its clock; run `actd token` there now, without --ttl"
+        return "this member cannot compare its clock yet; if that lasts, run `actd token` there, without --ttl"
     return ""
 
 

@@ -36,6 +36,8 @@ from storage.kept_data import (
     kept_folders,
     read_mark,
     read_stories,
+    uncompared_folders,
+    unfinished_folder,
     unshared_folders,
     write_mark,
 )
@@ -381,3 +383,4 @@ def test_folder_that_cannot_be_read_is_still_a_finding(tmp_path: Path) -> None:
     assert unshared_folders(PosixDisk(tmp_path)) == []
     with mock.patch("os.stat", side_effect=OSError(errno.EACCES, "Permission denied")):
         assert unshared_folders(PosixDisk(tmp_path)) == ["damaged.1"]
+        assert (unfinished_folder(PosixDisk(tmp_path), 5, ()), uncompared_folders(PosixDisk(tmp_path))) == ("", [])
