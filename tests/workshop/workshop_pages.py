@@ -48,7 +48,7 @@ ACCEPTED = VARYING | {
 }
 """What the output may have in place of such a text in the page."""
 IN_PAGE = re.compile("|".join(f"(?P<{kind}>{pattern})" for kind, pattern in VARYING.items()), re.MULTILINE)
-REVISION_ARGUMENT = re.compile(r"(?<=--rev=)\d+|(?<=compaction )\d+")
+REVISION_ARGUMENT = re.compile(r"(?<=--rev=)\d+|(?<=--revision )\d+|(?<=compaction )\d+")
 
 
 @dataclass(frozen=True)
