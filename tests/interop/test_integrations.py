@@ -306,6 +306,8 @@ def test_patroni_promotes_the_replica_only_when_the_primary_dies(site: Site, clu
     site.start("pg2", *OWN_MACHINE, sys.executable, "-m", "patroni", "second.yml", **variables)
     assert query(primary, "CREATE TABLE killed (name text)") == []
     wait_until(lambda: query(replica, "TABLE killed") == [], WAIT_S, "the replica has the table")
+    # Patroni does not apply a setting that comes during its bootstrap.
+    wait_until(lambda: "no action" in (site.directory / "pg2.err").read_text(), WAIT_S, "the bootstrap has ended")
     started = query(primary, "SELECT pg_postmaster_start_time()")
 
     def spread(work_mem: str) -> None:
