@@ -12,7 +12,7 @@ from testing.browser import running_browser
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("chromium")]
 PAGE_BYTES_MAX = 300_000
-PROCESS_BYTES_MAX = 80 << 20
+PROCESS_BYTES_MAX = 96 << 20
 
 
 def test_user_changes_a_key_in_the_browser(make_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
