@@ -204,6 +204,10 @@ class EchoGateway:
         assert done.wait(60), "the loop does not run"
         return result[0]
 
+    def counters(self) -> dict[str, float]:
+        """Return the counters between two callbacks of the loop: a client can see an answer before it is counted."""
+        return dict(self.call(self.core.metrics.counters.copy))
+
     def kept_bytes(self) -> int:
         """Return the memory that is counted for the open connections, besides their buffers."""
         return sum(holder.kept_bytes for holder in self.call(self.client_port.buffering_connections))

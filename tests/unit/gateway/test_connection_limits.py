@@ -94,7 +94,7 @@ def test_connections_with_requests_are_not_closed_for_others(gateway: EchoGatewa
 
     assert not put_succeeds(connect(gateway))
     assert gateway.call(lambda: len(gateway.client_port.connections)) == CONNECTIONS_MAX
-    assert gateway.core.metrics.counters["actd_connections_refused_total"] == 1
+    assert gateway.counters()["actd_connections_refused_total"] == 1
 
 
 @pytest.mark.parametrize("data", [b"GET /version HTTP/1.1\r\nhost: x\r\n", b"PRI", b""])

@@ -179,7 +179,7 @@ def test_cancel_reaches_the_core(gateway: EchoGateway, channel: grpc.Channel) ->
     call.cancel()
 
     wait_for(lambda: not gateway.core.held)
-    assert len(gateway.core.cancelled) == 1
+    assert gateway.call(len, gateway.core.cancelled) == 1
 
 
 def test_lost_connection_cancels_its_calls(gateway: EchoGateway) -> None:

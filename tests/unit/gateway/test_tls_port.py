@@ -69,9 +69,8 @@ def tls_connection(gateway: EchoGateway, context: ssl.SSLContext) -> Iterator[ss
 
 def failures(gateway: EchoGateway) -> dict[str, float]:
     """Return the number of failed handshakes by reason."""
-    counters = dict(gateway.core.metrics.counters)
     start = 'actd_tls_handshakes_failed_total{reason="'
-    return {key[len(start) : -2]: count for key, count in counters.items() if key.startswith(start)}
+    return {key[len(start) : -2]: count for key, count in gateway.counters().items() if key.startswith(start)}
 
 
 def refusal(gateway: EchoGateway, context: ssl.SSLContext) -> str:
@@ -85,7 +84,7 @@ def test_grpc_and_pages_share_the_tls_port(files: CertificateFiles) -> None:
     with echo_gateway(tls=files.config()) as gateway, files.channel(gateway.address) as channel:
         assert put(channel, bytes(range(256)) * 4000) == bytes(range(256)) * 4000
         assert page(gateway, files.context()) == 200
-        assert gateway.core.metrics.counters["actd_tls_handshakes_total"] == 2
+        assert gateway.counters()["actd_tls_handshakes_total"] == 2
 
 
 def test_http_and_https_share_one_port(files: CertificateFiles) -> None:
@@ -204,7 +203,6 @@ def test_client_with_invalid_certificate_is_refused(
     config = files.config(trusted_ca_file=str(files.ca_file), client_cert_auth=True, **settings)
     with echo_gateway(tls=config) as gateway:
         assert error in refusal(gateway, files.context("mallory")).lower()
-        wait_until(lambda: failures(gateway), 10, "it is counted, which follows the alert")
         assert failures(gateway) == {reason: 1}
         assert page(gateway, files.context("alice")) == 200
 
@@ -261,7 +259,7 @@ def test_new_server_certificate_is_used_without_restart(files: CertificateFiles)
         assert shown is not None
         assert int(str(shown["serialNumber"]), 16) == renewed.certificate.serial_number
         assert put(channel) == b"v"
-        assert gateway.core.metrics.counters["actd_tls_reloads_total"] == 1
+        assert gateway.counters()["actd_tls_reloads_total"] == 1
 
 
 def test_new_certificate_is_used_only_with_its_key(files: CertificateFiles) -> None:
@@ -270,7 +268,7 @@ def test_new_certificate_is_used_only_with_its_key(files: CertificateFiles) -> N
         renewed = issue(files.ca, "server", ("127.0.0.1", "localhost"), 10, server=True)
         replace_file(files.cert_file, renewed.certificate_pem, 0o644)
         assert page(gateway, files.context()) == 200
-        assert gateway.core.metrics.counters["actd_tls_reloads_failed_total"] == 1
+        assert gateway.counters()["actd_tls_reloads_failed_total"] == 1
         replace_file(files.key_file, renewed.key_pem, 0o600)
         with tls_connection(gateway, files.context()) as connection:
             shown = connection.getpeercert()
@@ -330,7 +328,7 @@ def test_connections_of_a_removed_ca_are_closed_and_others_stay(
             with suppress(ConnectionResetError):
                 assert each.sock.recv(1) == b""
         assert status(kept) == 200
-        assert gateway.core.metrics.counters["actd_tls_handshakes_total"] == 3
+        assert gateway.counters()["actd_tls_handshakes_total"] == 3
 
 
 def test_handshake_is_refused_if_its_ca_is_removed_before_its_end(files: CertificateFiles) -> None:
@@ -409,9 +407,7 @@ def test_unfinished_handshakes_do_not_block_new_clients(files: CertificateFiles)
                 connection.sendall(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc")  # the beginning of a ClientHello
         try:
             assert page(gateway, files.context()) == 200
-            wait_until(
-                lambda: gateway.core.metrics.counters.get("actd_idle_connections_evicted_total", 0) >= 31, WAIT_S
-            )
+            wait_until(lambda: gateway.counters().get("actd_idle_connections_evicted_total", 0) >= 31, WAIT_S)
             assert len(gateway.client_port.undetected) <= 20
         finally:
             for connection in idle:
