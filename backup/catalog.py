@@ -107,8 +107,9 @@ class About(BaseModel):
     vanished_ms: Count = 0
     """When a leader last found that restorable moments were gone."""
     starts: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
+    gaps: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     copied: Count = 0
-    """The indexes at which its last spans have begun, and that of its last copy. They show that files are gone."""
+    """The indexes at which its last spans and gaps have begun, and that of its last copy. They show what is gone."""
     served: tuple[int, ...] = Field((), fail_fast=True)
     """The requests for a copy that it has followed. The bucket may refuse to delete them."""
     reported: tuple[int, ...] = Field((), fail_fast=True)
@@ -467,9 +468,16 @@ class History:
         return self.about is not None and self.has_lost_moments(self.about, may_have_aged=kept_ms >= self.about.keep_ms)
 
     def has_lost_moments(self, noted: About, *, may_have_aged: bool) -> bool:
-        """Return whether a span begins at a copy that was within one. The first may, if `keep` can explain that."""
+        """Return whether a span begins later or ends earlier than `noted`, or is gone.
+
+        If the oldest moments `may_have_aged`, `keep` explains all that is missing before them.
+        """
+        if not self.spans:
+            return bool(noted.starts)
         starts = {span.first.index for span in self.spans[may_have_aged:][-STARTS_MAX:]} - set(noted.starts)
-        return bool(noted.starts) and (not self.spans or any(noted.starts[0] < at <= noted.copied for at in starts))
+        ends = [at for at in noted.gaps if not (may_have_aged and at < self.spans[0].first.index)]
+        is_cut = not all(any(first.index <= at <= last.index for first, last in self.spans) for at in ends)
+        return is_cut or (bool(noted.starts) and any(noted.starts[0] < at <= noted.copied for at in starts))
 
     def check_about(self, remedy: str) -> None:
         """Raise `ArchiveError` if there is `unread_about`."""

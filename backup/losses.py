@@ -38,8 +38,8 @@ def find_losses(
     excused = {*noted.reported, *(thinned - {began_ms for began_ms, _, _ in noted.ends})}
     is_lossy = is_cut or has_lost(history, noted, min(noted.keep_ms, own.keep_ms)) or not excused.issuperset(lossy)
     # A copy can be ahead of the log files.
-    starts = tuple(span.first.index for span in history.spans if span.first.index <= written)[-STARTS_MAX:]
+    spans = [span for span in history.spans if span.first.index <= written][-STARTS_MAX:]
+    starts, gaps = tuple(span.first.index for span in spans), tuple(span.last.index for span in spans[:-1])
     copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
-    return is_lossy, own.model_copy(
-        update={"starts": starts, "copied": copied, "reported": lossy, "ends": ends, "served": noted.served}
-    )
+    compared = {"starts": starts, "gaps": gaps, "copied": copied, "reported": lossy, "ends": ends}
+    return is_lossy, own.model_copy(update=compared | {"served": noted.served})
