@@ -16,7 +16,7 @@ from backup.clocks import measurements, unmeasured, wrong_clocks
 from backup.names import Generation, Measurement, Point
 from backup.witnesses import is_needed
 from protocol.documents.status import ClockError
-from protocol.entries import Entry, time_of
+from protocol.entries import STEP_MS_MAX, Entry, time_of
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead
 from storage.mvcc.stamps import JUMP_MS
@@ -53,12 +53,18 @@ class Clock:
         self._last = self._since = NOWHERE
         """Up to where the log is read now, and was at the last measurement."""
         self._noted_ms: int | None = None
+        self._vouched_ms: int | None = None
+        """The offset at the last measurement. The next one vouches for the writes between them only with the same."""
+        self._has_stepped = False
 
     @property
     def errors(self) -> tuple[ClockError, ...]:
         """For the times of the history, whose readers need no access to the bucket."""
-        is_open = self._noted_ms is None and (self._last.revision > self._since.revision or bool(self._unnoted))
-        return self._errors + (ClockError(after=str(self._since.revision), ahead_s=0),) * is_open
+        after, has_writes = str(self._since.revision), self._last.revision > self._since.revision
+        if self._has_stepped and has_writes:
+            return (*self._errors, ClockError(after=after, last=str(self._last.revision), ahead_s=0))
+        is_open = self._noted_ms is None and (has_writes or bool(self._unnoted))
+        return self._errors + (ClockError(after=after, ahead_s=0),) * is_open
 
     def on_read(self, read: LogRead, entries: Sequence[Entry], last: Point, written: int) -> None:
         """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
@@ -70,7 +76,14 @@ class Clock:
         elif write := next(inherited, None):
             self._inherited = self._inherited[0] if self._inherited else time_of(write) or 0, last
         self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
+        if read.unix_ms is not None:
+            self._has_stepped = bool(self._step_ms(read.unix_ms - self._tasks.now))
         self._reads, self._applied, self._last, self._written = self._reads + 1, read.applied, last, written
+
+    def _step_ms(self, offset_ms: int) -> int:
+        """Return how far the clock was set ahead since the last measurement; 0 for a step within the tolerance."""
+        step_ms = 0 if self._vouched_ms is None else offset_ms - self._vouched_ms
+        return step_ms if abs(step_ms) > STEP_MS_MAX else 0
 
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
@@ -114,21 +127,29 @@ class Clock:
             return False
         is_quick = took_ms <= PROBE_MS_MAX
         ahead_ms = least_ms + took_ms // 2 if is_quick else min(max(self._noted_ms or 0, least_ms), most_ms)
-        if self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS:
+        step_ms = self._step_ms(offset_ms) if last.revision > self._since.revision else 0
+        if step_ms or self._differs(ahead_ms):
             yield from self._catch_up()
             if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
                 return False  # the clock has jumped, the machine was suspended, or raft's answer has waited
             # Nothing tells how long before the generation the clock was already wrong.
             since = self._since if any(each.ahead_ms is not None for each in self._measured) else NOWHERE
             yield from self._note_unmeasured(generation, self.leads_since + offset_ms, ahead_ms)
-            measured = Measurement(since, last := self._last, ahead_ms)
-            yield partial(self._archive.write_measurement, generation, measured)
-            self._noted_ms = ahead_ms
-            self._learn(measured)
+            if step_ms and self._differs(ahead_ms - step_ms):  # the step can have ended an error, as after a pause
+                yield from self._note(generation, Measurement(since, since, ahead_ms - step_ms))
+            yield from self._note(generation, Measurement(since, last := self._last, ahead_ms))
         else:  # somebody can have deleted it
             yield partial(self._archive.write_measurement, generation, self._measured[-1])
-        self._since = last
+        self._since, self._vouched_ms, self._has_stepped = last, offset_ms, False
         return True
+
+    def _differs(self, ahead_ms: int) -> bool:
+        return self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS
+
+    def _note(self, generation: Generation, measured: Measurement) -> Task[None]:
+        yield partial(self._archive.write_measurement, generation, measured)
+        self._noted_ms = measured.ahead_ms
+        self._learn(measured)
 
     def _note_unmeasured(self, generation: Generation, began_ms: int, ahead_ms: int) -> Task[None]:
         """This leader has begun at `began_ms` by its own clock, which vouches only for the writes just before that."""

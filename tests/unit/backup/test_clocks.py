@@ -70,6 +70,23 @@ def test_drift_is_noted_at_the_next_write_and_a_steady_clock_only_once() -> None
     assert leader.wait(3000) == [0, -30]
 
 
+@pytest.mark.parametrize("pause_s", [20, -20])
+def test_error_that_a_step_ends_between_two_measurements_is_noted(pause_s: int) -> None:
+    """Both clocks of a paused machine stand still, and only the step that sets one of them shows that."""
+    leader = Timed(0)
+    leader.wait(2000)
+    leader.bucket.unix_ms = lambda: START_MS + leader._now + 1000 * pause_s
+    leader.write()
+    leader.ahead_ms = 1000 * pause_s
+    revisions = [str(leader.store.point.revision - back) for back in (1, 0)]
+    for wait_ms, noted, ahead_s in ((2000, [0], 0), (62_000, [0, -pause_s, 0], -pause_s)):
+        assert sorted(leader.wait(wait_ms)) == sorted(noted)
+        stretches = [(each.after, each.last, round(each.ahead_s)) for each in leader._actor._clock.errors]
+        assert (*revisions, ahead_s) in stretches
+    leader.write()
+    assert len(leader.wait(62_000)) == 3
+
+
 def test_note_that_has_vanished_is_written_again() -> None:
     leader = Timed(-600_000)
     leader.wait(2000)
