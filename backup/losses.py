@@ -11,14 +11,17 @@ def find_losses(
 
     `written` is the last entry that was uploaded before the listing.
     """
+    line = (*catalog.ancestors(history), history)
+    # The retention has never counted from a later time than that of a file.
+    latest_ms = now_ms if is_time_sure else max((point.unix_ms for each in line for point in each.points), default=0)
 
     def is_aged(point: Point, keep_ms: int) -> bool:
-        return not is_time_sure or now_ms - point.unix_ms >= keep_ms
+        return latest_ms - point.unix_ms >= keep_ms
 
     def has_lost(each: History, about: About, keep_ms: int) -> bool:
         return each.has_lost_moments(about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1]))
 
-    earlier = {each: each.about for each in catalog.ancestors(history) if each.about}
+    earlier = {each: each.about for each in line[:-1] if each.about}
     kept_ms = {each: max(about.keep_ms, own.keep_ms) for each, about in earlier.items()}
     lossy = tuple(
         each.generation.began_ms

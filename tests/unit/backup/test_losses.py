@@ -20,10 +20,11 @@ def world_with_gaps() -> World:
     return world
 
 
-def look(world: World, noted: About) -> tuple[bool, About]:
+def look(world: World, noted: About, *, is_time_sure: bool = True) -> tuple[bool, About]:
     catalog = world.archive.catalog()
     history = catalog.histories[world.generation]
-    return find_losses(catalog, history, noted, noted, world.point.index, world.unix_ms, is_time_sure=True)
+    now_ms = world.unix_ms + (0 if is_time_sure else 1000 * HOUR_MS)
+    return find_losses(catalog, history, noted, noted, world.point.index, now_ms, is_time_sure=is_time_sure)
 
 
 def moments(history: History) -> set[int]:
@@ -31,7 +32,8 @@ def moments(history: History) -> set[int]:
     return {at for first, last in history.spans for at in range(2 * first.index, 2 * last.index + 1)}
 
 
-def test_loss_of_any_files_before_the_last_copy_is_noticed_once() -> None:
+@pytest.mark.parametrize("is_time_sure", [True, False])
+def test_loss_of_any_files_before_the_last_copy_is_noticed_once(*, is_time_sure: bool) -> None:
     world = world_with_gaps()
     history, files, (_, noted) = world.history(), dict(world.bucket), look(world, About(keep_ms=HOUR_MS))
     names = [file.name for file in (*history.logs, *history.copies[:-1])]
@@ -39,7 +41,7 @@ def test_loss_of_any_files_before_the_last_copy_is_noticed_once() -> None:
         world.bucket.update(files)
         for name in lost:
             world.bucket.delete(name)
-        is_lossy, later = look(world, noted)
+        is_lossy, later = look(world, noted, is_time_sure=is_time_sure)
         assert is_lossy == (moments(world.history()) != moments(history)), lost
         assert not look(world, later)[0]
 
@@ -49,4 +51,4 @@ def test_what_the_retention_deletes_is_no_loss(keep_s: int) -> None:
     world = world_with_gaps()
     _, noted = look(world, About(keep_ms=1000 * keep_s))
     world.tidy(noted.keep_ms)
-    assert not look(world, noted)[0]
+    assert not any(look(world, noted, is_time_sure=each)[0] for each in (True, False))
