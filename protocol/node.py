@@ -42,7 +42,7 @@ class InitialCluster(NamedTuple):
 
 @validated_by_position
 class Sighting(NamedTuple):
-    """Another timeline with writes of its own was at this address of a member."""
+    """Another history with writes of its own was at this address of a member. It can have the own timeline."""
 
     timeline: TimelineId
     peer_url: str

@@ -463,14 +463,14 @@ def _vanished(reading: Reading) -> Iterator[Finding]:
     seen = {(each.timeline, each.peer_url) for member in reading.answering for each in member.state.vanished_timelines}
     for timeline in sorted({timeline for timeline, _ in seen}):
         urls = ", ".join(sorted(url for each, url in seen if each == timeline))
-        evidence = f"Timeline {timeline} had writes that this one lacks, at {urls}. Nobody has chosen."
+        evidence = f"A history of timeline {timeline} had writes that this cluster lacks, at {urls}. Nobody has chosen."
         remedy = (
             "They are in the directory that has run there, such as a wrong volume or one below a mount point; "
-            "`actd snapshot` saves it. A machine that is only down serves that timeline again when it starts. "
+            "`actd snapshot` saves it. A machine that is only down serves that history again when it starts. "
             "If it stays away, keep this cluster's own timeline, which ends the finding:"
         )
         steps = ("actd timeline show", "actd timeline keep TIMELINE")
-        yield Finding("vanished_timeline", "bad", "Writes of another timeline have vanished", evidence, remedy, steps)
+        yield Finding("vanished_timeline", "bad", "Writes of another history have vanished", evidence, remedy, steps)
 
 
 def _leadership(reading: Reading) -> Iterator[Finding]:

@@ -116,8 +116,9 @@ class PeerGate:
             repairs.on_request(request, core, now)
 
         def on_report(report: peer.TimelineReport, core: Raft, now: Millis) -> None:
-            if report.timeline == self._timelines.own and is_named(report.timeline):
-                self._divergence.on_report(core, report)
+            is_own = report.timeline == self._timelines.own and is_named(report.timeline)
+            if is_own and self._divergence.on_report(core, report):
+                self._timelines.on_diverged(core, report)
             self._timelines.on_report(report, core, now)
 
         self._add_anonymous(handlers, members.on_join_request, peer.JoinRequest)

@@ -28,9 +28,10 @@ from protocol.messages.peer import (
     TimelineReport,
 )
 from protocol.node import Memory
-from protocol.types import NO_MEMBER, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, Term
 from raft.core import Raft
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
+from raft.membership import committed_configuration
 
 STARTING_ELECTION_TIMEOUTS: Final = 10
 """A rollback takes effect at a start, and the members that know better speak within this time."""
@@ -148,20 +149,30 @@ class Divergence:
             self._lacking = core.term, core.now
         return core.now - self._lacking[1] > CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
 
-    def on_report(self, core: Raft, report: TimelineReport) -> None:
-        """Compare the last commit of a member of this timeline, which raft may not reach at its id or address."""
-        index, their_ms = report.committed
-        if report.proof(self._actor.identity.store) not in report.proofs:
-            return
+    def on_report(self, core: Raft, report: TimelineReport) -> bool:
+        """Return whether a member of this timeline has committed entries of another history.
+
+        Raft may not reach it at its id or address.
+        """
+        (index, their_ms), table = report.committed, committed_configuration(core)
+        # An older history does not know the directory of a repaired member, but those of the others.
+        stores = {self._actor.identity.store, *[each.store for each in table.members.values()]} - {NO_STORE}
+        if not any(report.proof(each) in report.proofs for each in stores):
+            return False
         is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
         is_other = is_other or (self._witness is not None and report.committed == self._witnessed)  # also after a cut
+        is_of_refused_leader = report.last.term > core.log.last.term and report.last.term in self._heard_below.values()
+        lacks_change = index >= core.commit and report.voter_changes < table.voter_changes
+        is_other = is_other or (their_ms and (is_of_refused_leader or lacks_change))
         is_ahead = index > core.log.last.index or report.voter_changes > core.configuration.voter_changes
-        if is_other or (is_ahead and self._leads_without_entry(core)):
-            reason = f"it has committed an entry {index} that this log lacks"
-            if core.now >= self._witness_until:
-                self._actor.emit(Log("error", "logs_diverged", {"peer": report.name, "reason": reason}))
-            self._witness, self._witnessed = DivergedLog(member=report.name, reason=reason), report.committed
-            self._witness_until = core.now + PROBATION_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        if not (is_other or (is_ahead and self._leads_without_entry(core))):
+            return False
+        reason = f"it has committed an entry {index} that this log lacks"
+        if core.now >= self._witness_until:
+            self._actor.emit(Log("error", "logs_diverged", {"peer": report.name, "reason": reason}))
+        self._witness, self._witnessed = DivergedLog(member=report.name, reason=reason), report.committed
+        self._witness_until = core.now + PROBATION_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        return True
 
     def note_outdated(self, core: Raft, sender: MemberId, outdated: LeaderOutdated) -> None:
         """Report a refused leader if it goes on. One heartbeat can be a late one from before the change."""

@@ -13,7 +13,6 @@ from actors.raft.peers import ANNOUNCED_URLS_MAX, PeerAddresses
 from actors.raft.repairs import Repairs
 from actors.raft.store_repair import StoreRepair
 from actors.raft.timelines import Timelines
-from actors.raft.vanished import vanished
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, SendOperator, SendToUrl
 from protocol import codec
@@ -78,7 +77,7 @@ class Recovery:
             repairs=self._repairs.causes(),
             lineage=committed_configuration(core).lineage,
             rivals=timelines.views(),
-            vanished=vanished(timelines.memory, timelines.rivals),
+            vanished=timelines.vanished(core),
             later_urls=self._later[0] if now < self._later[1] else (),
         )
         self._actor.emit(SendOperator(circumstances))

@@ -35,7 +35,7 @@ from protocol.documents.status import DISTRUSTED_S, OtherTimeline, OwnTimeline, 
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
-from protocol.node import Memory
+from protocol.node import Memory, Sighting
 from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
@@ -119,6 +119,8 @@ class Timelines:
         self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
         self._asked_about: list[TimelineId] = []
+        self._diverged_until = Millis(0)
+        """For so long another history of the own timeline counts as heard."""
         self._ticket = 0
         self.echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
@@ -523,6 +525,11 @@ class Timelines:
                 self._remember(after_report(self.memory, table, report))
             self._judge(core, now)
 
+    def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
+        """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
+        self._diverged_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._remember(after_report(self.memory, core.configuration, report))
+
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
         """Look for the rivals of another member, once: a forced one calls nobody, and each must `note_met` itself."""
         named = frozenset([timeline for timeline, _ in report.writes[:RIVALS_MAX]])
@@ -838,6 +845,9 @@ class Timelines:
         """Return what an operator is shown of each rival."""
         return tuple([view_of(rival) for rival in self.rivals.values()])
 
+    def vanished(self, core: Raft) -> tuple[Sighting, ...]:
+        return vanished(self.memory, [*self.rivals, *[self.own] * (core.now < self._diverged_until)])
+
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))
         table = core.configuration
@@ -876,8 +886,7 @@ class Timelines:
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
         status.vanished_timelines = tuple(
-            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url)
-            for timeline, url in vanished(self.memory, self.rivals)
+            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url) for timeline, url in self.vanished(core)
         )
 
 

@@ -1,4 +1,6 @@
-"""Timelines that had writes of their own at a member's address, and are no longer heard.
+"""Histories that had writes of their own at a member's address, and are no longer heard.
+
+That is another timeline, or this one on older directories that have gone on.
 
 A directory that leaves its timeline is moved aside and marked. Any other can lie below a mount point, or be the
 volume of another cluster, so only those who have heard it can tell a person.
@@ -17,7 +19,7 @@ SIGHTINGS_MAX: Final = 16
 
 
 def after_report(memory: Memory, table: Configuration, report: TimelineReport) -> Memory:
-    """Return `memory` after the report of a timeline that has writes which ours lacks."""
+    """Return `memory` after the report of a history that has writes which ours lacks."""
     seen = [
         Sighting(report.timeline, url)
         for record in table.members.values()

@@ -67,6 +67,11 @@ def forgets_the_old_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Predecessor, "_folder", lambda _self: "")
 
 
+@planted("a history that has run below the mount points is forgotten", Rollback(), WRITES_STAY)
+def forgets_another_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timelines.Timelines, "on_diverged", lambda *_: None)
+
+
 @planted("a node without data founds a cluster before it has listened", LOST_DISK, NO_EMPTY_CLUSTER)
 def founds_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bootstrap, "LISTEN_MS", 0)

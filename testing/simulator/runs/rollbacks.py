@@ -1,7 +1,8 @@
 """Run one seed in which most members return from older images, and go on under the same timeline.
 
 The others are the only witnesses of the later writes, and can be off, cut off or damaged. Either the cluster has those
-writes in the end, or a finding stands, or nothing serves.
+writes in the end, or a finding stands, or nothing serves. The images can be directories below a mount point, so that
+the later data returns, and their own writes vanish.
 """
 
 from dataclasses import replace
@@ -56,6 +57,7 @@ def _roll_back(world: TimelineWorld) -> None:
     world.note("-", "fault", f"rollback:{','.join(site.node.name for site in images)}")
     world.logs.has_split = True
     before = set(world.acknowledged)
+    volumes = {site: site.directory() for site in images}
     for site, image in images.items():
         site.replace_directory(image)
         _restart(world, site, "image", rng.random())
@@ -66,11 +68,21 @@ def _roll_back(world: TimelineWorld) -> None:
     witnessed = set().union(*map(_committed_keys, witnesses))
     wait(20)
     repair(world)
+    _settle(world)
+    _check(world, owed := (before & witnessed) | (world.acknowledged.keys() - before))
+    if {"runs", "off"}.issuperset(fates.values()) and rng.random() < 0.5:
+        for site, volume in volumes.items():
+            site.replace_directory(volume)
+            _restart(world, site, "mounted", rng.random())
+        _settle(world)
+        _check(world, owed)
+
+
+def _settle(world: TimelineWorld) -> None:
     for _ in range(NOTICED_WITHIN_TIMEOUTS):
         world.run_until(world.now_us + world.timeout_us)
         for leader, *_ in world.quorums():
             add_missing(world, leader)
-    _check(world, (before & witnessed) | (world.acknowledged.keys() - before))
 
 
 def _restart(world: TimelineWorld, site: Site, fate: str, timeouts: float) -> None:
@@ -113,4 +125,4 @@ def _has_finding(site: Site) -> bool:
         return False
     actor = cast("RaftActor", site.node.processes["raft"].actor)
     actor.measure()
-    return bool(actor.metrics.status.diverged)
+    return bool(actor.metrics.status.diverged or actor.metrics.status.vanished_timelines)

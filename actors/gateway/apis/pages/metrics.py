@@ -183,7 +183,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
         _G, "1, with this member's timeline, what has begun it, and whether it takes part in it.", from_start=False
     ),
     "actd_timeline_vanished_info": Description(
-        _G, "1 for each timeline that had writes of its own at a member's address, and is no longer heard. Alert on it."
+        _G, "1 for each history that had writes of its own at a member's address, and is no longer heard. Alert on it."
     ),
     "actd_timeline_other_info": Description(
         _G, "1 for each other timeline with this cluster's id that this member hears. Alert on it.", from_start=False
