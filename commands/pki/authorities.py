@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cryptography.x509 import BasicConstraints, Certificate, load_pem_x509_certificate
 from pydantic import BaseModel, Field
 
-from actors.tls.trust import Cas, end_line, is_issued_by, is_still_trusted
+from actors.tls.trust import Cas, end_line, is_issued_by, is_still_trusted, trusted_part
 from actors.tls.x509 import CertificateAndKey, cross_sign, make_ca
 from protocol.errors import ConfigError
 
@@ -46,10 +46,16 @@ OTHER_ROTATION: Final = (
 
 Side = Literal["clients", "members"]
 SIDES: Final[tuple[Side, ...]] = ("clients", "members")
+_CERTIFICATE: Final = re.compile(rb"(?s)-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\n")
 
 
 def fingerprint(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:DIGEST_DIGITS]
+
+
+def trusted_fingerprints(bundle: bytes) -> list[str]:
+    """Return those of the CAs that a port trusts now by this result of `Authorities.bundle`."""
+    return [fingerprint(each) for each in _CERTIFICATE.findall(trusted_part(bundle, time.time()))]
 
 
 class Authority(BaseModel):

@@ -37,7 +37,7 @@ from actors.supervisor.data_dir import ENDED_FILE, IDENTITY_FILE, is_fork, is_ot
 from actors.supervisor.ports import is_locked
 from actors.tls.expiry import AUTHORITIES_FILE, DAMAGED_FILE, DAY_S, ROTATING_FILE, UNRENEWED_FILE
 from actors.tls.x509 import alternative_names, issue, time_with_life_left
-from commands.pki.authorities import SIDES, Authorities, Caller, Side
+from commands.pki.authorities import SIDES, Authorities, Caller, Side, trusted_fingerprints
 from commands.pki.ended import add_ended, read_ended
 from config.flags.sources import read_settings
 from config.flags.table import FLAGS
@@ -564,13 +564,22 @@ class NodeDirectory:
         return authorities
 
     def check_not_rolled_back(self) -> None:
-        """Raise `AuthoritiesRolledBack`, because the files of trusted CAs are then probably as old."""
+        """Raise `AuthoritiesRolledBack` if the ports would trust an ended CA, and no renewal can mend that."""
         try:
             self.authorities()
         except AuthoritiesRolledBack:
             raise
-        except ConfigError, OSError:
-            pass  # the keeper reports that
+        except (ConfigError, OSError) as error:  # the keeper reports that
+            for path in self.trusting_ended():
+                raise AuthoritiesRolledBack(f"{path}: trusts keys that a rotation has ended, and {error}") from error
+
+    def trusting_ended(self) -> list[Path]:
+        """Return the node's files of trusted CAs that are from before a rotation."""
+        ended, found = read_ended(self.data), []
+        for path in map(self.ca, SIDES):
+            with suppress(OSError):
+                found += [path] * (not ended.isdisjoint(trusted_fingerprints(path.read_bytes())))
+        return found
 
     def replace_authorities(self, authorities: Authorities) -> None:
         """Keep nothing of the earlier authorities, to which a thief may have added one. `renew` must follow."""
@@ -644,15 +653,15 @@ class NodeDirectory:
             (self.pki / DAMAGED_FILE).unlink(missing_ok=True)
             self._renewed_from = authorities
             write_if_changed(self.authorities_file, authorities.to_file(), 0o600)  # it may lack a checksum
-            if self.has_data:  # an empty directory must stay so for a restore
-                with suppress(OSError, DiskFailed):  # there is no room; the next renewal tries again
-                    add_ended(self.data, authorities.ended())
             urls: dict[Side, Sequence[str]] = {"clients": own.client_urls, "members": own.peer_urls}
             holders: list[_Holder] = []
             for side, each in urls.items():
                 write_if_changed(self.ca(side), authorities.bundle(side))
                 hosts = sorted({address.host for address in map(parse_url, each) if not address.is_unix})
                 holders.append(_Holder(self.certificate(side), side, "actd node", hosts))
+            if self.has_data:  # an empty directory must stay so for a restore
+                with suppress(OSError, DiskFailed):  # there is no room; the next renewal tries again
+                    add_ended(self.data, authorities.ended())
             if authorities.is_rotating:
                 write_if_changed(self.pki / ROTATING_FILE, b"")
             else:

@@ -175,6 +175,9 @@ class Keeper:
         for path in self._node.restrict_secrets():
             remedy = "unless you trust every user of this machine: `actd rotate --grace 0s`"
             self._audit.error("secrets_were_readable", folder=str(path), remedy=remedy)
+        for path in self._node.trusting_ended():
+            remedy = "find out what has restored it, and treat what a holder of the old keys could reach as disclosed"
+            self._audit.error("ended_ca_was_trusted", file=str(path), remedy=remedy)
         for path in self._node.renew():
             self._log.info("certificate_issued", file=str(path))
         before, self._user_failures = self._user_failures, self._node.user_failures

@@ -215,6 +215,21 @@ def test_older_file_brings_back_no_authority_that_has_ended_on_every_clock(
     assert (first.signer("clients").certificate in node.ca("clients").read_bytes()) != is_refused
 
 
+def test_older_file_of_trusted_cas_does_not_pass_beside_damaged_keys(tmp_path: Path) -> None:
+    node = make_node(tmp_path, first := Authorities.make(HOUR_S))
+    node.data.mkdir(exist_ok=True)
+    (node.data / IDENTITY_FILE).touch()
+    node.merge(rotated(first, "clients", 0))
+    node.authorities_file.write_text("damaged")
+    NodeDirectory(tmp_path).check_not_rolled_back()
+    node.ca("clients").write_bytes(first.bundle("clients"))
+    assert node.trusting_ended() == [node.ca("clients")]
+    with pytest.raises(ConfigError, match=r"a rotation has ended, and .* is damaged"):
+        NodeDirectory(tmp_path).check_not_rolled_back()
+    node.renew()  # as its keeper, which has run all the time
+    assert not node.trusting_ended()
+
+
 def test_authority_that_is_filed_under_the_other_side_does_not_end_itself() -> None:
     authorities = Authorities.make(HOUR_S)
     authorities.sides["clients"].insert(0, authorities.signer("members").model_copy(update={"generation": 0}))
