@@ -6,7 +6,7 @@ from typing import NamedTuple
 from protocol.damage import RepairStory
 from protocol.entries import validated_by_position
 from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, TimelineId
-from protocol.types import ClusterId, Incarnation, MemberId, StoreId
+from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import NEWEST, Version
 
 
@@ -46,6 +46,8 @@ class Sighting(NamedTuple):
 
     timeline: TimelineId
     peer_url: str
+    keeper: MemberId = NO_MEMBER
+    """The member whose directory has them in a marked folder, if it is known."""
 
 
 @validated_by_position

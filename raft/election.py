@@ -70,6 +70,9 @@ class Elections:
         """As `abstains`, because another process with its id can be in a quorum."""
         self.lost = LOG_START
         """An entry that this member has had before its start, as another one knows. It votes as if it had that."""
+        self.committed = LOG_START
+        """As `lost`, for an entry that another voter has committed. No log without it can win (thesis, section 3.6.1),
+        unless a disk was rolled back."""
         self.terms_to_skip = 0
         """At the next campaign, unless a leader is known before. Copies of a cluster that start from the same state
         would otherwise elect the same terms, and nothing would tell their entries and requests apart."""
@@ -157,8 +160,12 @@ class Elections:
 
     def _is_unfit(self) -> bool:
         lacks_store = self._state.lacks_store and not self._has_longer_log
-        lacks_entries = self._state.log.last < self.lost and len(self._state.configuration.voters) > 1
+        lacks_entries = self._state.log.last < self._needed and len(self._state.configuration.voters) > 1
         return self._state.disk_stuck or lacks_store or lacks_entries or self.is_stopping or self._takes_no_part()
+
+    @property
+    def _needed(self) -> LogPosition:
+        return max(self.lost, self.committed)
 
     def _takes_no_part(self) -> bool:
         return self.abstains or self.is_barred or self.has_twin
@@ -330,7 +337,7 @@ class Elections:
             return
         if message.term > state.term and not message.pre_vote:
             self.become_follower(message.term, NO_MEMBER, Cause.HIGHER_TERM_SEEN)
-        log_is_up_to_date = message.last >= max(state.log.last, self.lost)
+        log_is_up_to_date = message.last >= max(state.log.last, self._needed)
         self._has_longer_log = self._has_longer_log or not log_is_up_to_date
         if message.pre_vote:
             granted = log_is_up_to_date and message.term > state.term and not self._comes_before(sender, message.last)

@@ -167,7 +167,7 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
             )
         return Move({each: nowhere for each, nowhere in displaced(members, moves).items() if each not in urls} | moves)
     if best.last.index == 0:
-        raise RecoveryRefused("no member that answers has data; start one that has, or restore a backup")
+        raise RecoveryRefused("no member that answers has data; run this on one that has, or restore a backup")
     if best.member not in members:
         raise RecoveryRefused(f"{best.name} has the newest log, but was being removed; stop it, and try again")
     whole = [each for each in states.values() if not isinstance(each, DamagedLogState) and each.last.index]

@@ -23,6 +23,7 @@ from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.inbox import Inbox
 from actors.applier.lessor import LeaseRequests, Lessor
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
+from actors.applier.marks import Marks
 from actors.applier.opener import StoreOpener, check_timeline
 from actors.applier.predecessor import Predecessor
 from actors.applier.reads import ReadQueue, answered
@@ -203,7 +204,7 @@ class ApplierActor:
         self._defragmentation = Defragmentation(disk, config.storage, retry)
         peek = (lambda _path: None) if open_checkpoint is None else partial(self._opener.peek, open_checkpoint)
         self._checkpoints = Checkpoints(self._require_store, disk, scheduler, peek)
-        self._damage = OwnDamage(disk, config.raft.max_repairs, unix_ms)
+        self._damage, self._marks = OwnDamage(disk, config.raft.max_repairs, unix_ms), Marks(scheduler, disk)
         self._hash_checks = HashChecks(identity.member, self._errors, self._damage)
         self._damage_effects: list[Effect] = []
         self._errors.on_corruption = lambda error: self._damage_effects.extend(self._on_unreadable(str(error)))
@@ -435,6 +436,7 @@ class ApplierActor:
             damage=damage,
             last_to_skip=store.last_to_skip,
             highest_ms=store.highest_ms,
+            has_marks=self._marks.look(),
         )
         return [
             Send("raft", opened),
@@ -452,7 +454,8 @@ class ApplierActor:
     def _start_without_store(self, cause: Damage, reason: str) -> list[Effect]:
         self._is_store_lost = True
         damage = self._damage.note(cause, reason, is_usable=False)
-        return [Send("raft", StoreOpened(applied=Index(0), revision=Revision(0), damage=damage))]
+        opened = StoreOpened(applied=Index(0), revision=Revision(0), damage=damage, has_marks=self._marks.look())
+        return [Send("raft", opened)]
 
     def _use(self, store: MvccStore) -> None:
         self.store, self._scheduler.clock = store, store.engine.timings.clock

@@ -31,7 +31,6 @@ from protocol.node import Memory
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, Millis, Term
 from raft.core import Raft
 from raft.follower import CLAIM_ELECTION_TIMEOUTS
-from raft.membership import committed_configuration
 
 STARTING_ELECTION_TIMEOUTS: Final = 10
 """A rollback takes effect at a start, and the members that know better speak within this time."""
@@ -154,16 +153,14 @@ class Divergence:
 
         Raft may not reach it at its id or address.
         """
-        (index, their_ms), table = report.committed, committed_configuration(core)
+        index, their_ms = report.committed
         # An older history does not know the directory of a repaired member, but those of the others.
-        stores = {self._actor.identity.store, *[each.store for each in table.members.values()]} - {NO_STORE}
-        if not any(report.proof(each) in report.proofs for each in stores):
+        stores = {self._actor.identity.store, *[each.store for each in core.configuration.members.values()]}
+        if not any(report.proof(each) in report.proofs for each in stores - {NO_STORE}):
             return False
         is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
         is_other = is_other or (self._witness is not None and report.committed == self._witnessed)  # also after a cut
-        is_of_refused_leader = report.last.term > core.log.last.term and report.last.term in self._heard_below.values()
-        lacks_change = index >= core.commit and report.voter_changes < table.voter_changes
-        is_other = is_other or (their_ms and (is_of_refused_leader or lacks_change))
+        is_other = is_other or report.timeline in report.rolled_back  # only one of the two may be able to tell
         is_ahead = index > core.log.last.index or report.voter_changes > core.configuration.voter_changes
         if not (is_other or (is_ahead and self._leads_without_entry(core))):
             return False

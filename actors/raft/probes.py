@@ -8,7 +8,7 @@ A leader takes the median of the voters' clocks if its own is far from that (`ag
 majority of the clocks shows it, or if it has just jumped against the monotonic clock (`read_clock`).
 
 Invariant: pings and their replies change nothing but metrics, the time of new entries, who counts as whole, heard
-or outdated, and whether this member votes or leads.
+or outdated, whether this member votes or leads, and what it remembers of marks.
 They add an entry for a jump of that time if no write follows in a second.
 """
 
@@ -27,7 +27,8 @@ from protocol.documents.status import Link
 from protocol.entries import LOG_START, STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.messages import peer
 from protocol.messages.gateway_raft import ListSilentMembers, SilentMembersListed, VolumeFilled, VolumeNeeded
-from protocol.types import NO_MEMBER, Index, MemberId, Millis
+from protocol.messages.raft_applier import MarksChanged
+from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from raft.core import Raft
 
@@ -48,6 +49,7 @@ class _Link:
         self.fitness = peer.Fitness()
         self.durable = LOG_START
         """An entry that the other member has had."""
+        self.committed = LOG_START
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
         self.origins: deque[int] = deque(maxlen=SAMPLES)
@@ -75,6 +77,10 @@ class PeerProbes:
         """`after_round` shares the timer of the pings."""
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
+        self.on_marks: Callable[[Raft, MemberId, bool], None] = lambda _core, _member, _has_marks: None
+        """Gets what each reply says of its sender's directory."""
+        self.has_marks: bool | None = None
+        self._has_had_leader = False
         self._links: dict[MemberId, _Link] = {}
         self._told: set[MemberId] = set()
         """Those to whom this process has named an entry. What others know of is from before its start."""
@@ -191,6 +197,9 @@ class PeerProbes:
         if self._links and 2 * len(able.intersection(voters)) <= len(voters):
             self._actor.scheduler.send("gateway", VolumeNeeded())
 
+    def on_own_marks(self, message: MarksChanged, _core: Raft, _now: Millis) -> None:
+        self.has_marks = message.has_marks
+
     def on_list_silent(self, _message: ListSilentMembers, _core: Raft, now: Millis) -> None:
         silent = tuple([member for member, link in self._links.items() if link.is_silent(now)])
         self._actor.scheduler.send("gateway", SilentMembersListed(members=silent))
@@ -240,6 +249,7 @@ class PeerProbes:
                 link.samples.clear()
                 link.fitness = peer.Fitness(url=link.fitness.url, recipients=link.fitness.recipients)
                 link.origins.clear()
+        self._heed_commits(core, now)
         self._actor.metrics.status.links = tuple(link.status(member, now) for member, link in self._links.items())
 
     def on_probe(self, core: Raft, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
@@ -259,6 +269,11 @@ class PeerProbes:
                 self._note_durable(core, sender, message)
                 link.fitness = message.fitness
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
+            if isinstance(message, peer.DurablePingReply) and self._twin.has_asked(message):
+                link.committed = message.committed
+                self._heed_commits(core, now)
+                if message.has_marks is not None:
+                    self.on_marks(core, sender, message.has_marks)
             self._backup.on_fitness(core, self._of_voters(core), now)  # before a new leader's first upload
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
@@ -276,6 +291,17 @@ class PeerProbes:
                 self._actor.emit(Log("error", "directory_rolled_back", fields))
             self._actor.metrics.status.is_rolled_back = core.is_rolled_back = True
 
+    def _heed_commits(self, core: Raft, now: Millis) -> None:
+        """Keep older directories from electing a leader beside a voter that knows better, for as long as it answers.
+
+        That is one voice, so it does not count against a member that has had a leader, or its own commits.
+        """
+        self._has_had_leader |= core.leader != NO_MEMBER or core.elections.last_leader_message_at is not None
+        voters = () if self._has_had_leader else core.configuration.voters
+        links = [link for member, link in self._links.items() if member in voters]
+        named = [link.committed for link in links if now - link.replied_at <= SAMPLES * PING_INTERVAL_MS]
+        core.elections.committed = max([LOG_START, *[each for each in named if each.index > core.commit]])
+
     def _reply(self, core: Raft, sender: MemberId, ping: peer.Ping, now: Millis) -> peer.PingReply:
         link = self._links.get(sender)
         if core.version < V0_4 or link is None:
@@ -292,6 +318,8 @@ class PeerProbes:
             has_leader=_is_led(core),
             shares_leader=isinstance(ping, peer.LedPing) and ping.term == core.term,
             fitness=self._fitness(core, now),
+            committed=LogPosition(core.log.term_at(index) or Term(0), index),
+            has_marks=self.has_marks,
         )
 
 

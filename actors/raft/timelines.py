@@ -23,7 +23,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_sil
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import after_report, after_request, vanished
+from actors.raft.vanished import after_ping, after_report, after_request, vanished
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -109,7 +109,7 @@ class Timelines:
         self._highest_ms = highest_ms
         self._actor = actor
         self._addresses = addresses
-        self._probes = probes
+        self._probes, probes.on_marks = probes, self._on_marks
         self._random_bits = random_bits
         self.memory = actor.identity.memory
         self.own = self.memory.timeline
@@ -529,6 +529,11 @@ class Timelines:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
         self._diverged_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         self._remember(after_report(self.memory, core.configuration, report))
+        if report.ticket and self._can_report(core):
+            self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
+
+    def _on_marks(self, core: Raft, member: MemberId, has_marks: bool) -> None:
+        self._remember(after_ping(self.memory, core.configuration, member, has_marks=has_marks))
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
         """Look for the rivals of another member, once: a forced one calls nobody, and each must `note_met` itself."""
@@ -846,7 +851,8 @@ class Timelines:
         return tuple([view_of(rival) for rival in self.rivals.values()])
 
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
-        return vanished(self.memory, [*self.rivals, *[self.own] * (core.now < self._diverged_until)])
+        heard = [*self.rivals, self.own] if core.now < self._diverged_until else self.rivals
+        return vanished(self.memory, core.configuration, heard)
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))
@@ -886,7 +892,8 @@ class Timelines:
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
         status.vanished_timelines = tuple(
-            VanishedTimeline(timeline=timeline_text(timeline), peer_url=url) for timeline, url in self.vanished(core)
+            VanishedTimeline(timeline=timeline_text(each.timeline), peer_url=each.peer_url)
+            for each in self.vanished(core)
         )
 
 

@@ -59,8 +59,12 @@ class Twin:
         self._actor.metrics.status.has_twin &= is_there
         self._own.append(now)
 
+    def has_asked(self, reply: PingReply) -> bool:
+        """Whether this process has sent the ping, so that the reply comes from the address in its member table."""
+        return reply.sent_at in self._own
+
     def on_reply(self, core: Raft, sender: MemberId, reply: DurablePingReply, now: Millis) -> None:
-        if reply.sent_at in self._own:
+        if self.has_asked(reply):
             self._answered_at[sender] = now
             return
         if now - self._heard_at > SILENCE_MS:

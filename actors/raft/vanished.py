@@ -3,7 +3,7 @@
 That is another timeline, or this one on older directories that have gone on.
 
 A directory that leaves its timeline is moved aside and marked. Any other can lie below a mount point, or be the
-volume of another cluster, so only those who have heard it can tell a person.
+volume of another cluster, and so can the one with such a mark. Then only those who have heard it can tell a person.
 """
 
 from collections.abc import Collection
@@ -13,6 +13,7 @@ from protocol.damage import Damage
 from protocol.messages.peer import RepairRequest, TimelineReport
 from protocol.node import Memory, Sighting
 from protocol.timeline import TimelineId
+from protocol.types import MemberId
 from raft.configuration import Configuration
 
 SIGHTINGS_MAX: Final = 16
@@ -26,6 +27,19 @@ def after_report(memory: Memory, table: Configuration, report: TimelineReport) -
         for url in record.peer_urls
         if url in report.peer_urls and report.timeline not in memory.kept
     ]
+    return _with(memory, seen)
+
+
+def after_ping(memory: Memory, table: Configuration, member: MemberId, *, has_marks: bool) -> Memory:
+    """Return `memory` after a member has told whether its directory has marked data."""
+    if not has_marks:
+        return memory._replace(sightings=tuple([each for each in memory.sightings if each.keeper != member]))
+    urls = table.members[member].peer_urls[:1] if member in table.members else ()
+    is_known = any(each.keeper == member for each in memory.sightings)
+    return memory if is_known else _with(memory, [Sighting(memory.timeline, url, member) for url in urls])
+
+
+def _with(memory: Memory, seen: list[Sighting]) -> Memory:
     return memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
 
 
@@ -33,12 +47,18 @@ def after_request(memory: Memory, table: Configuration, request: RepairRequest) 
     """Return `memory` after a node has asked for its repair. A directory that a repair has replaced leaves nothing."""
     is_replaced = request.member in table.returning and request.member not in table.awaited()
     left = request.peer_urls if request.damage == Damage.REMOVED.value and not is_replaced else ()
-    return memory._replace(sightings=tuple([each for each in memory.sightings if each.peer_url not in left]))
+    keeps_marks = request.damage not in (Damage.EMPTY.value, Damage.OUTDATED.value)  # its successor tells of them
+
+    def is_settled(each: Sighting) -> bool:
+        return keeps_marks and each.keeper == request.member if each.keeper else each.peer_url in left
+
+    return memory._replace(sightings=tuple([each for each in memory.sightings if not is_settled(each)]))
 
 
-def vanished(memory: Memory, heard: Collection[TimelineId]) -> tuple[Sighting, ...]:
-    """Return the sightings of timelines that are not `heard`.
+def vanished(memory: Memory, table: Configuration, heard: Collection[TimelineId]) -> tuple[Sighting, ...]:
+    """Return the sightings of timelines that are not `heard`, and those whose keeper is no member any more.
 
     A member that awaits a choice has none, because the command that ends them would also let it serve.
     """
-    return tuple([each for each in memory.sightings if each.timeline not in heard and not memory.awaits_choice])
+    seen = () if memory.awaits_choice else memory.sightings
+    return tuple([at for at in seen if (at.keeper not in table.members if at.keeper else at.timeline not in heard)])

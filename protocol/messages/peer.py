@@ -313,6 +313,10 @@ class DurablePingReply(PingReply):
     has_leader: bool = False
     shares_leader: bool = False
     fitness: Fitness = Fitness()
+    committed: LogPosition = LOG_START
+    """Its last committed entry. Unlike `durable`, it is also told to a member that has not answered yet."""
+    has_marks: bool | None = None
+    """As in `MarksChanged`; None until it knows."""
 
 
 class ApplierBehind(Message):
@@ -464,7 +468,8 @@ class TimelineReport(Message):
     removed: tuple[bytes, ...]
     called: tuple[str, str] = ("", "")
     rolled_back: tuple[TimelineId, ...] = ()
-    """The timelines with which the sender has no entry in common for sure, because one side was rolled back."""
+    """The timelines with which the sender has no entry in common for sure, because one side was rolled back.
+    Its own one is in the answer to a report that contradicts its log."""
     committed: tuple[Index, Count] = (Index(0), 0)
     """The sender's commit index, and the time of the last entry up to there that has one; or 0."""
     voter_changes: Count = 0

@@ -37,6 +37,8 @@ class StoreOpened(LocalMessage):
     """The last entry that `actd skip-entry` has marked."""
     highest_ms: int = 0
     """As `storage.mvcc.stamps.highest_ms`."""
+    has_marks: bool | None = False
+    """As in `MarksChanged`; None if the directory cannot be listed."""
 
 
 class StoreDamageFound(LocalMessage):
@@ -50,6 +52,12 @@ class CopyCompared(LocalMessage):
 
     missing: tuple[MemberId, ...]
     """The voters that still could. The check counts only if they are silent, and not just slow."""
+
+
+class MarksChanged(LocalMessage):
+    """Whether the directory has a folder with writes that the cluster lacks (`storage.kept_data.unshared_folders`)."""
+
+    has_marks: bool
 
 
 class CheckpointDamaged(LocalMessage):

@@ -570,6 +570,25 @@ def test_rolled_back_majority_is_reported_although_the_witness_has_a_new_id(
 
 
 @pytest.mark.long
+def test_older_majority_elects_no_leader_beside_a_witness_that_has_restarted(running: Running, tmp_path: Path) -> None:
+    witness, *majority = members = running(3, *QUICK)
+    for member in members:
+        member.kill()
+        shutil.copytree(member.data, tmp_path / f"saved {member.data.name}")
+    start(*members)
+    for value in ("later", "so the first one is known to be committed", "also on the disk"):
+        etcdctl(witness.endpoint, "put", value, "kept")
+    for member in members:
+        member.kill()
+    for member in majority:
+        roll_back(member, tmp_path / f"saved {member.data.name}")
+    witness.start()
+    witness.await_line("raft_started")
+    start(*majority)
+    assert get(majority[0], "later") == b"kept"
+
+
+@pytest.mark.long
 def test_recover_names_the_later_log_of_a_member_that_it_does_not_know(running: Running) -> None:
     stale, repaired, *others = running(5, *QUICK)
     for member in (stale, repaired):

@@ -193,7 +193,7 @@ def report_commit(
 ) -> None:
     report = peer.brief_report(ClusterId(9), "n3", ("http://moved:2380",), EMPTY_LINEAGE[0])
     report = report.model_copy(update={"committed": committed, "voter_changes": voter_changes})
-    proven = report.model_copy(update={"proofs": (report.proof(STORES[store]),)})
+    proven = report.model_copy(update={"proofs": (report.proof(STORES.get(store, 99)),)})
     driver.actor.divergence.on_report(raft_of(driver), proven)
 
 
@@ -219,7 +219,14 @@ def test_leader_that_lasts_without_a_committed_entry_has_another_history(
 
 @pytest.mark.parametrize(
     ("committed", "store", "is_reported"),
-    [((3, 7000), N1, False), ((3, 7001), N1, True), ((3, 7001), N2, False), ((3, 0), N1, False), ((4, 8), N1, False)],
+    [
+        ((3, 7000), N1, False),
+        ((3, 7001), N1, True),
+        ((3, 7001), N2, True),
+        ((3, 7001), STRANGER, False),
+        ((3, 0), N1, False),
+        ((4, 8), N1, False),
+    ],
 )
 def test_report_with_another_committed_entry_shows_two_histories(
     committed: tuple[int, int], store: MemberId, *, is_reported: bool

@@ -155,6 +155,24 @@ def test_replies_from_before_a_suspension_are_no_witnesses() -> None:
     assert probes.read_clock(core, driver.now) == (probes.unix_ms(), False)
 
 
+@pytest.mark.parametrize("case", ["witness", "reply to a drill", "silent since", "has had a leader", "own commit"])
+def test_member_that_starts_elects_no_log_without_the_commit_of_a_voter_that_answers(case: str) -> None:
+    driver = bound_driver()
+    core = raft_of(driver)
+    core.elections.lose_leader()
+    core.elections.last_leader_message_at = driver.now if case == "has had a leader" else None
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now)
+    driver.turn()
+    committed = LogPosition(Term(4), core.commit if case == "own commit" else Index(9))
+    facts = {"sent_at": driver.now - (case == "reply to a drill"), "unix_ms": 0, "committed": committed}
+    driver.turn(peer.DurablePingReply(durable=LOG_START, asker=LOG_START, **facts), sender=N3)
+    for _ in range((SAMPLES + 2) * (case == "silent since")):
+        driver.wait(driver.actor.probes.timer.due)
+        driver.turn(peer.Ping(sent_at=0), sender=N2)
+    driver.turn(peer.RequestVote(term=Term(5), last=core.log.last, pre_vote=False, transfer=True), sender=N2)
+    assert (core.voted_for == N2) == (case != "witness")
+
+
 @pytest.mark.parametrize("has_told", [False, True])
 def test_member_that_has_lost_an_entry_elects_no_log_without_it(*, has_told: bool) -> None:
     driver = pinging_driver()
