@@ -17,6 +17,7 @@ from itertools import accumulate, filterfalse
 from pathlib import Path
 from typing import Any, Final, Literal
 from zipfile import ZIP_STORED, ZipFile, ZipInfo
+from zlib import crc32
 
 import msgpack
 import pyrage
@@ -51,6 +52,10 @@ JSON_BYTES_MAX: Final = 4 << 20
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
 WITNESSES_MAX: Final = 12
+SCRUB_MS: Final = 7 * plans.DAY_MS
+"""A leader reads each file once in this time."""
+SCRUB_STEP_MS_MAX: Final = plans.DAY_MS
+"""A leap of the clock makes no more files due at once."""
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -110,6 +115,7 @@ class Archive:
         """What was wrong with files that were listed or read, by name."""
         self._ever_damaged: set[str] = set()
         self._has_new_damage = False
+        self._scrubbed_ms = 0
 
     def twin(self) -> Archive:
         """Return an archive that knows what this one does, for calls beside those of another thread."""
@@ -384,7 +390,7 @@ class Archive:
     def tidy(
         self, catalog: Catalog, own: Generation, now_ms: int, keep_ms: int, files_per_merge: int = plans.FILES_PER_MERGE
     ) -> Iterator[None]:
-        """Delete what no moment of the last `keep_ms` needs, and merge small files; yield after each request.
+        """Delete what no moment of the last `keep_ms` needs, merge small files, and scrub; yield after each request.
 
         The parts of a merged file are deleted by the next call, which sees it in its catalog.
 
@@ -414,6 +420,19 @@ class Archive:
             if set(group).isdisjoint(needless):
                 with suppress(FileDamaged):  # or another member has merged it
                     yield from self._merge(history, group)
+        yield from self._scrub([*catalog.ancestors(history), history], set(needless), now_ms)
+
+    def _scrub(self, line: list[History], deleted: set[File], now_ms: int) -> Iterator[None]:
+        """Read the files whose turn has come since the last call. Each copy inherits the pieces that it shares.
+
+        A name gives its file a fixed time within each `SCRUB_MS`, so a new leader goes on where the last one has ended.
+        """
+        since_ms, self._scrubbed_ms = max(self._scrubbed_ms or now_ms, now_ms - SCRUB_STEP_MS_MAX), now_ms
+        for file in (file for each in line for file in (*each.logs, *each.pieces.values())):
+            if (crc32(file.name.encode()) * 1000 - since_ms) % SCRUB_MS < now_ms - since_ms and file not in deleted:
+                with suppress(FileDamaged):  # the next catalog does without it
+                    self.get(file.name)
+                yield
 
     def _checked_parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the `parts` of a file that is to stand for others, checked as far as the keys allow."""
