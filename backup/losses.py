@@ -35,7 +35,9 @@ def find_losses(
         for span in each.spans[-1:]
     )[-STARTS_MAX:]
     reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
-    is_cut = any(reach.get(began_ms, 0) < index and now_ms < until for began_ms, index, until in noted.ends)
+    # At its beginning, only the note of its parent knows of the generations before that.
+    promised = (noted if noted.ends or noted.starts else next(reversed(earlier.values()), noted)).ends
+    is_cut = any(reach.get(began_ms, 0) < index and now_ms < until for began_ms, index, until in promised)
     # Before it was first seen, one with a shorter `keep` can have thinned itself out.
     thinned = {each.generation.began_ms for each, its in earlier.items() if not has_lost(each, its, its.keep_ms)}
     excused = {*noted.reported, *(thinned - {began_ms for began_ms, _, _ in noted.ends})}

@@ -1,12 +1,16 @@
 """Whichever files vanish, that is noticed exactly if a moment within `keep` has needed them."""
 
 from itertools import combinations
+from unittest.mock import patch
 
 import pytest
 from test_archive import HOUR_MS, World
+from test_branches import production_and_child
 
+from backup.archive import SCRUB_MS
 from backup.catalog import About, History
 from backup.losses import find_losses
+from protocol.timeline import Origin
 
 
 def world_with_gaps() -> World:
@@ -52,3 +56,30 @@ def test_what_the_retention_deletes_is_no_loss(keep_s: int) -> None:
     _, noted = look(world, About(keep_ms=1000 * keep_s))
     world.tidy(noted.keep_ms)
     assert not any(look(world, noted, is_time_sure=each)[0] for each in (True, False))
+
+
+def test_new_generation_misses_what_the_note_of_its_parent_has_promised() -> None:
+    first, world = production_and_child(Origin.RESTORE)
+    parent = world.history()
+    world.archive.write_about(parent, look(world, parent.about)[1])
+    world.branch(Origin.RESTORE, HOUR_MS)
+    assert not look(world, world.history().about)[0]
+    for file in first.history().files:
+        world.bucket.delete(file.name)
+    is_lossy, noted = look(world, world.history().about)
+    assert (is_lossy, look(world, noted)[0]) == (True, False)
+
+
+def test_each_file_is_read_once_a_week_and_a_flipped_bit_is_a_loss() -> None:
+    world = World()
+    world.seconds(5)
+    history, (_, noted) = world.history(), look(world, About(keep_ms=HOUR_MS))
+    names = [*(log.name for log in history.logs), *(piece.name for piece in history.pieces.values())]
+    world.bucket[names[-1]] = bytes([world.bucket[names[-1]][0] ^ 1]) + world.bucket[names[-1]][1:]
+    catalog = world.archive.catalog()
+    assert not look(world, noted)[0]
+    with patch.object(world.archive, "get", wraps=world.archive.get) as get:
+        for now_ms in range(world.unix_ms, world.unix_ms + SCRUB_MS + 1, HOUR_MS):
+            list(world.archive.tidy(catalog, world.generation, now_ms, noted.keep_ms))
+    assert sorted(call.args[0] for call in get.call_args_list) == sorted(names)
+    assert look(world, noted)[0]
