@@ -160,7 +160,7 @@ def _failing(place: object, *, passes: type[Exception] | tuple[type[Exception], 
     except passes:
         raise
     except Exception as error:  # noqa: BLE001 - obstore's have no common base, and a dump after their first paragraph
-        reason = _masked(" ".join(str(error).partition("\n\n")[0].replace('\r"', '\\r"').split()))
+        reason = _masked(" ".join(str(error).partition("\n\n")[0].replace('\r"', '\\r"').replace("\t", "\\t").split()))
         reason = _QUOTED_FILE.sub("", _SECRETS.sub("", reason))[:REASON_CHARACTERS_MAX]
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
         if "empty path segment" in reason or "illegal character" in reason:

@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Final
@@ -16,7 +17,7 @@ from typing import Annotated, Final
 import typer
 
 from actd.moments import parse_moment
-from actd.units import size_text
+from actd.units import duration_text, size_text
 from actors.feeder.position import Position
 from actors.supervisor.data_dir import INCARNATION_EPOCH_S
 from backup.archive import Archive, FileDamaged, KeyMissing
@@ -27,7 +28,8 @@ from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation,
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
-from protocol.entries import LOG_START, LogPosition
+from protocol.documents.history import unix_ms_of
+from protocol.entries import LOG_START, STEP_MS_MAX, LogPosition
 from protocol.errors import ConfigError
 from protocol.timeline import timeline_text
 from protocol.types import Index
@@ -48,6 +50,20 @@ Identities = Annotated[list[Path] | None, typer.Option(help="file with the priva
 Chosen = Annotated[int | None, typer.Option(min=1, help="one of `actd backup list`, if the choice is not clear")]
 
 app = Command("backup", __doc__)
+
+
+def _check_own_clock(catalog: Catalog, to: str) -> None:
+    """Refuse a time that counts from now on a machine whose clock has not reached the last upload."""
+    uploads_ms = [each.stored_ms[log.name] for each in catalog.histories.values() for log in each.logs[-1:]]
+    now = datetime.now().astimezone()
+    behind = timedelta(milliseconds=max(uploads_ms, default=0) - unix_ms_of(now))
+    if behind > timedelta(milliseconds=STEP_MS_MAX) and (own := parse_moment(to, now)) != parse_moment(
+        to, now + behind
+    ):
+        raise ConfigError(
+            f"--to: this machine's clock is at least {duration_text(behind.total_seconds())} behind the bucket's; give "
+            f"a date and a time. By this clock it is {own}"
+        )
 
 
 class Source:
@@ -73,6 +89,8 @@ class Source:
             typer.echo(f"warning: {reason}; mount it anew, or give the URL of the bucket itself", err=True)
         # Twice, because a web page in place of a listing's later page looks like its end.
         catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=lambda each: len(each.with_data()))
+        if self._target.unix_ms is not None:
+            _check_own_clock(catalog, to)
         self._history = catalog.choose(self._target, generation)
         if generation is None and self._target.unix_ms is None and not self._target.is_end:
             catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")

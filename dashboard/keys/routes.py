@@ -11,6 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from actd import KeyValue, PermissionDenied
+from actd.clocks import check_clocks
 from actd.moments import parse_moment
 from actd.undo import Undo
 from dashboard.keys import search as keys_search
@@ -152,7 +153,10 @@ async def moment(request: Request) -> Response:
         found = parse_moment(request.query_params.get("text", ""), zone=ZoneInfo(zone) if zone else None)
     except (ValueError, LookupError, OSError) as error:  # also a zone that this machine does not know
         raise BadRequest(str(error)) from error
-    return answer({"revision": await client.revision_at(found) if isinstance(found, datetime) else found})
+    if isinstance(found, datetime):
+        await check_clocks(client, found)
+        found = await client.revision_at(found)
+    return answer({"revision": found})
 
 
 async def search(request: Request) -> Response:

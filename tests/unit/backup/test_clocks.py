@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import time
 from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from unittest.mock import AsyncMock, Mock, patch
@@ -19,9 +20,11 @@ from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, History, Target
 from backup.clocks import clock_warning, measurements, misleading, unmeasured
 from backup.reading import check_clock
+from commands.backup import _check_own_clock
 from protocol.documents.gauges import from_gauges, to_gauges
 from protocol.documents.status import BackupProgress, ClockError
 from protocol.entries import EntryKind
+from protocol.errors import ConfigError
 from testing.simulator.storage.recorder import GENERATION, START_MS
 
 
@@ -275,3 +278,16 @@ def test_history_refuses_what_an_earlier_leader_has_measured(ahead_s: int, at_s:
     client.revision_at.side_effect = lambda at: 2 + int(at.timestamp()) // 100
     with pytest.raises(DoubtfulTime) if (ahead_s, at_s) in ((30, 190), (-30, 110)) else nullcontext():
         asyncio.run(check_measured_clocks(client, datetime.fromtimestamp(at_s, UTC), is_for_writing=False))
+
+
+@pytest.mark.parametrize(
+    ("to", "behind_s", "is_refused"), [("1m ago", 90, True), ("1m ago", 0, False), ("2026-06-01T00:00Z", 90, False)]
+)
+def test_restore_counts_back_from_no_clock_that_is_behind_the_uploads(
+    to: str, behind_s: int, *, is_refused: bool
+) -> None:
+    world = World()
+    world.bucket.unix_ms = lambda: time.time_ns() // 1_000_000 + 1000 * behind_s
+    world.seconds(1)
+    with pytest.raises(ConfigError, match="behind the bucket's") if is_refused else nullcontext():
+        _check_own_clock(world.archive.catalog(), to)
