@@ -160,8 +160,7 @@ class Elections:
 
     def _is_unfit(self) -> bool:
         lacks_store = self._state.lacks_store and not self._has_longer_log
-        lacks_entries = self._state.log.last < self._needed and len(self._state.configuration.voters) > 1
-        return self._state.disk_stuck or lacks_store or lacks_entries or self.is_stopping or self._takes_no_part()
+        return self._state.disk_stuck or lacks_store or self.is_stopping or self._takes_no_part()
 
     @property
     def _needed(self) -> LogPosition:
@@ -319,7 +318,9 @@ class Elections:
         configuration = state.configuration
         result = vote_result(configuration.voters, configuration.outgoing, self.votes)
         if result is VoteResult.WON and state.role is Role.PRE_CANDIDATE:
-            self._campaign(Cause.PRE_VOTE_WON)
+            # A log that lacks entries still asks, because only that makes a voter without a store campaign.
+            if state.log.last >= self._needed or len(configuration.voters) <= 1:
+                self._campaign(Cause.PRE_VOTE_WON)
         elif result is VoteResult.WON:
             self._become_leader()
         elif result is VoteResult.LOST:

@@ -173,6 +173,19 @@ def test_member_that_starts_elects_no_log_without_the_commit_of_a_voter_that_ans
     assert (core.voted_for == N2) == (case != "witness")
 
 
+@pytest.mark.parametrize("floor", ["lost", "committed"])
+def test_member_that_lacks_entries_asks_for_pre_votes_and_does_not_campaign(floor: str) -> None:
+    """A voter that has the entries and no store campaigns only when it has refused a candidate."""
+    core = raft_of(driver := bound_driver())
+    setattr(core.elections, floor, LogPosition(Term(1), Index(9)))
+    driver.wait(core.elections.due)
+    (request,) = sent(driver, N3, peer.RequestVote)
+    driver.turn(
+        peer.RequestVoteReply(term=core.term, requested_term=request.term, granted=True, pre_vote=True), sender=N2
+    )
+    assert core.term < request.term
+
+
 @pytest.mark.parametrize("has_told", [False, True])
 def test_member_that_has_lost_an_entry_elects_no_log_without_it(*, has_told: bool) -> None:
     driver = pinging_driver()
