@@ -111,6 +111,8 @@ class Keeper:
         self._audit = structlog.wrap_logger(None, wrapper_class=every_level, actor="keeper")
         """For who gets keys, or tries to. No log level hides that."""
         self._clock = Clock(self._node)
+        self._supervisor = 0
+        """The id of its process, once the keeper runs beside it."""
         self._user_failures: dict[str, str] = {}
         self._callers: list[str] = []
         """The host of each open connection."""
@@ -118,11 +120,11 @@ class Keeper:
 
     def start(self) -> None:
         """Fork a process that runs the keeper, restarts it, and ends with this process."""
-        parent = os.getpid()
+        self._supervisor = os.getpid()
         if os.fork():
             return
         try:
-            die_with_parent(parent, signal.SIGKILL)
+            die_with_parent(self._supervisor, signal.SIGKILL)
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group
             setproctitle(f"actd: {self._node.member().name} keeper")
             while True:
@@ -178,8 +180,14 @@ class Keeper:
         for path in self._node.trusting_ended():
             remedy = "find out what has restored it, and treat what a holder of the old keys could reach as disclosed"
             self._audit.error("ended_ca_was_trusted", file=str(path), remedy=remedy)
-        for path in self._node.renew():
-            self._log.info("certificate_issued", file=str(path))
+        try:
+            for path in self._node.renew():
+                self._log.info("certificate_issued", file=str(path))
+        finally:
+            if self._supervisor and self._node.trusting_ended():  # it would not start with these files either
+                reason = "its ports trust keys that a rotation has ended, and it cannot write newer ones"
+                self._audit.error("node_stops", reason=reason, remedy="run `actd join` with a new token")
+                os.kill(self._supervisor, signal.SIGTERM)
         before, self._user_failures = self._user_failures, self._node.user_failures
         for user, reason in self._user_failures.items() - before.items():
             self._log.error("keeper_task_failed", task="_renew", user=user, reason=reason)

@@ -19,6 +19,7 @@ from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from actd import Member, StatusResult
+from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.tls import x509
 from actors.tls.expiry import DAMAGED_FILE, ROTATING_FILE
 from actors.tls.x509 import make_key, signing_request
@@ -91,6 +92,26 @@ def test_no_keys_are_written_where_everybody_can_exchange_them(tmp_path: Path, s
     with pytest.raises(ConfigError, match="other users can write there"):
         node.create(own, [own], Authorities.make(HOUR_S))
     assert not files_of([node])
+
+
+@pytest.mark.parametrize("can_undo", [True, False])
+def test_node_whose_ports_trust_an_ended_ca_undoes_that_or_stops(nodes: list[NodeDirectory], *, can_undo: bool) -> None:
+    node, rotation = nodes[0], rotation_at(nodes[0], nodes)
+    node.data.mkdir(exist_ok=True)
+    (node.data / IDENTITY_FILE).touch()
+    saved = {path: path.read_bytes() for path in (node.authorities_file, node.ca("clients"))}
+    rotation.begin()
+    rotation.finish({"members": 0, "clients": 0})
+    if not can_undo:
+        node.authorities_file.write_text("damaged")
+    serving = keeper.Keeper(node.path, node.settings())
+    serving._supervisor = 4711
+    for path, content in saved.items():
+        path.write_bytes(content)
+    with capture_logs() as logs, mock.patch.object(os, "kill") as kill, suppress(ConfigError):
+        serving._renew()
+    assert "ended_ca_was_trusted" in [each["event"] for each in logs]
+    assert (kill.called, bool(node.trusting_ended())) == (not can_undo, not can_undo)
 
 
 def test_secrets_that_everybody_can_read_are_restricted_and_reported_once(nodes: list[NodeDirectory]) -> None:
