@@ -179,7 +179,7 @@ class Cluster(ActdCluster):
             with self.client(name) as client:
                 assert client.status().member_id == self.member(name), f"another node than {name} answered"
                 client.get("ready")  # HashKV does not wait for entries that a follower has not applied yet
-                found[name] = client.hash_kv(revision).hash
+                found[name] = client.hash_kv(revision, timeout_s=START_S).hash
         return found
 
     # --- faults ------------------------------------------------------------------------------------

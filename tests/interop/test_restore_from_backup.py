@@ -435,8 +435,10 @@ def s3_bucket(directory: Path, patches: pytest.MonkeyPatch) -> Iterator[str]:
     def takes_files() -> bool:
         with contextlib.suppress(OSError, BucketFailed):
             folder = f"http://127.0.0.1:{ports['filer.port']}/buckets/backups/"
-            with contextlib.suppress(urllib.error.HTTPError):  # it exists
+            try:
                 urllib.request.urlopen(urllib.request.Request(folder, method="POST")).close()
+            except urllib.error.HTTPError as error:  # it exists
+                error.close()
             open_bucket("s3://backups").put("ready", b"x" * 10_000)
             return True
         return False

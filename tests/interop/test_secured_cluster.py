@@ -4,6 +4,7 @@ The tests share one cluster. The workshop's chapter 17 has three hosts in namesp
 """
 
 import random
+import re
 import shlex
 import shutil
 import socket
@@ -551,7 +552,10 @@ def test_thief_of_a_token_is_logged_gets_no_new_key_and_loses_its_connections(tm
         wait_until(lambda: "join_token_refused" in machines.processes[0].log, WAIT_S)
         for process in machines.processes.values():
             assert process.log.count("rotation_recipient") == 3
-            wait_until(lambda each=process: "tls_connections_closed" in each.log, WAIT_S)
+        # Of a connection between members, only the side that is first closes it.
+        wait_until(lambda: re.search(r"tls_connections_closed.*listener=tls", machines.processes[1].log), WAIT_S)
+        closed = r"tls_connections_closed.*listener=peers"
+        wait_until(lambda: any(re.search(closed, each.log) for each in machines.processes.values()), WAIT_S)
 
 
 @pytest.mark.long
