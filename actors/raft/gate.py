@@ -175,7 +175,9 @@ class PeerGate:
         except PeerFault as error:
             self.admission.on_fault(sender, error, now)
             memory = timelines.memory
-            self._snapshots.is_contradicted |= isinstance(error, LogsDiverged) and route.trust is Trust.LEADER
+            if isinstance(error, LogsDiverged) and route.trust is Trust.LEADER:
+                self._snapshots.is_contradicted = True
+                timelines.on_contradicted(core, sender)
             if isinstance(error, LogsDiverged) and divergence.note(core, sender, message, error, memory):
                 timelines.note_met(memory.timeline)
         except EntriesLost as lost:

@@ -22,7 +22,6 @@ from protocol.messages.peer import (
     ClusterDescription,
     ConfirmMembership,
     Heartbeat,
-    OfferSnapshot,
     PeerMessage,
     PeerRefused,
     TimelineChosen,
@@ -68,8 +67,6 @@ class Divergence:
         """Of the ignored members that can be heard again: the term, and the last message as its leader."""
         self._heard_below: dict[MemberId, Term] = {}
         """The term of each one's contradicting leadership. No term falls, so a lower one is of another process."""
-        self._refused_term = Term(0)
-        """That of the last contradicting message."""
         self._pardoned_at: dict[MemberId, Millis] = {}
         self._outdated: dict[MemberId, tuple[str, Millis, Millis]] = {}
         """Of leaders that are refused, although their members are heard: the reason, since when, and when last."""
@@ -128,8 +125,6 @@ class Divergence:
             self.reasons[sender] = str(diverged)
             pardoned_at, term = self._pardoned_at.pop(sender, None), _led_term(message)
             self._heard_below[sender] = term
-            if isinstance(message, PeerMessage | OfferSnapshot):
-                self._refused_term = message.term
             probation_ms = PROBATION_ELECTION_TIMEOUTS * core.config.election_timeout_ms
             if term and (pardoned_at is None or core.now - pardoned_at >= probation_ms):
                 self._leaderships[sender] = term, core.now
@@ -166,7 +161,6 @@ class Divergence:
         is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
         is_other = is_other or (self._witness is not None and report.committed == self._witnessed)  # also after a cut
         is_other = is_other or report.timeline in report.rolled_back  # only one of the two may be able to tell
-        is_other = is_other or report.last.term == self._refused_term > core.log.last.term
         is_ahead = index > core.log.last.index or report.voter_changes > core.configuration.voter_changes
         if not (is_other or (is_ahead and self._leads_without_entry(core))):
             return False

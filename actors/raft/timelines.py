@@ -23,7 +23,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_sil
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import after_ping, after_report, after_request, vanished
+from actors.raft.vanished import after_ping, after_request, after_sight, vanished
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -486,7 +486,7 @@ class Timelines:
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
         if is_proven and rival.may_have_writes:
-            self._remember(after_report(self.memory, core.configuration, report))
+            self._remember(after_sight(self.memory, core.configuration, report.timeline, report.peer_urls))
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
@@ -522,15 +522,23 @@ class Timelines:
             rival.is_vouched |= is_alone or record is not None
             rival.is_judged |= is_sure and (leads or record is not None)
             if is_founded:
-                self._remember(after_report(self.memory, table, report))
+                self._remember(after_sight(self.memory, table, report.timeline, urls))
             self._judge(core, now)
 
     def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
-        self._diverged_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        self._remember(after_report(self.memory, core.configuration, report))
+        self._note_diverged(core, report.peer_urls)
         if report.ticket and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
+
+    def on_contradicted(self, core: Raft, leader: MemberId) -> None:
+        """As `on_diverged`, for a leader without our commits. Reports cannot show that after a cut, nor at 0.3."""
+        if record := core.configuration.members.get(leader):
+            self._note_diverged(core, record.peer_urls)
+
+    def _note_diverged(self, core: Raft, urls: tuple[str, ...]) -> None:
+        self._diverged_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self._remember(after_sight(self.memory, core.configuration, self.own, urls))
 
     def _on_marks(self, core: Raft, member: MemberId, has_marks: bool) -> None:
         self._remember(after_ping(self.memory, core.configuration, member, has_marks=has_marks))

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Final
 
 from protocol.damage import Damage
-from protocol.messages.peer import RepairRequest, TimelineReport
+from protocol.messages.peer import RepairRequest
 from protocol.node import Memory, Sighting
 from protocol.timeline import TimelineId
 from protocol.types import MemberId
@@ -19,13 +19,13 @@ from raft.configuration import Configuration
 SIGHTINGS_MAX: Final = 16
 
 
-def after_report(memory: Memory, table: Configuration, report: TimelineReport) -> Memory:
-    """Return `memory` after the report of a history that has writes which ours lacks."""
+def after_sight(memory: Memory, table: Configuration, timeline: TimelineId, urls: tuple[str, ...]) -> Memory:
+    """Return `memory` after a history at these addresses has shown writes that ours lacks."""
     seen = [
-        Sighting(report.timeline, url)
+        Sighting(timeline, url)
         for record in table.members.values()
         for url in record.peer_urls
-        if url in report.peer_urls and report.timeline not in memory.kept
+        if url in urls and timeline not in memory.kept
     ]
     return _with(memory, seen)
 
@@ -35,8 +35,11 @@ def after_ping(memory: Memory, table: Configuration, member: MemberId, *, has_ma
     if not has_marks:
         return memory._replace(sightings=tuple([each for each in memory.sightings if each.keeper != member]))
     urls = table.members[member].peer_urls[:1] if member in table.members else ()
-    is_known = any(each.keeper == member for each in memory.sightings)
-    return memory if is_known else _with(memory, [Sighting(memory.timeline, url, member) for url in urls])
+    if any(each.keeper == member for each in memory.sightings):
+        return memory
+    seen = [Sighting(memory.timeline, url) for url in urls]  # as while it has waited for its repair
+    memory = memory._replace(sightings=tuple([each for each in memory.sightings if each not in seen]))
+    return _with(memory, [each._replace(keeper=member) for each in seen])
 
 
 def _with(memory: Memory, seen: list[Sighting]) -> Memory:

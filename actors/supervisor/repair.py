@@ -157,7 +157,7 @@ class Repair:
         self._successors: dict[int, int] = {}
         """Later timelines that may repair the node, each with the last entry that they surely have of its log."""
         self._stranger: peer.TimelineReport | None = None
-        """The last call by a cluster that does not descend from this node's timeline, until it is answered."""
+        """The last call by a cluster with another history than this node's, until it is answered."""
         self._upgraded = NO_TIMELINE
         """The last timeline that has shown itself to be no stranger. Only `predates_timelines` needs that."""
         self._is_reporting = False
@@ -211,7 +211,13 @@ class Repair:
         has_run_there = set(self._peer_urls).isdisjoint(call.expected)
         may_descend = has_run_there and not may_be_same(timeline.id, EMPTY_LINEAGE[0].id)
         proofs, age_ms = (report.proof(call.ticket),), self.timeline_age_ms if may_descend else report.age_ms
+        if self._has_parted_from(call):
+            return report.model_copy(update={"proofs": (report.proof(self._old_store),), "rolled_back": (timeline.id,)})
         return report.model_copy(update={"proofs": proofs, "called": called, "age_ms": age_ms})
+
+    def _has_parted_from(self, call: peer.TimelineReport) -> bool:
+        """Whether the node has writes that its own timeline lacks. It can vanish before its repair has marked them."""
+        return self.damaged.unshared_after is not None and call.timeline == self._timeline and is_named(call.timeline)
 
     def _is_stranger(self, call: peer.TimelineReport) -> bool:
         if self.predates_timelines:
@@ -263,7 +269,8 @@ class Repair:
         A node with data asks only at the addresses that it knows, where a recovered copy is not.
         """
         ids = [each.id for each in report.lineage]
-        if report.ticket and report.called[1] and self._leaves is None and self._is_stranger(report):
+        is_other = self._is_stranger(report) or self._has_parted_from(report)
+        if report.ticket and report.called[1] and self._leaves is None and is_other:
             self._stranger = report
             self.waits_for = ONLY_OTHER_TIMELINE if self.predates_timelines else self.waits_for
         elif report.has_leader and not self._is_stranger(report):

@@ -486,7 +486,11 @@ def roll_back(member: Member, saved: Path) -> None:
 
 
 @pytest.mark.long
-def test_only_voter_on_an_older_copy_returns_to_the_cluster_that_it_has_grown(running: Running, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_mounted", [False, True])
+def test_only_voter_on_an_older_copy_returns_to_the_cluster_that_it_has_grown(
+    running: Running, tmp_path: Path, *, is_mounted: bool
+) -> None:
+    """If its volume `is_mounted` afterwards, that hides the marked data."""
     (first,) = running(1, *QUICK)
     first.stop()
     shutil.copytree(first.data, tmp_path / "saved")
@@ -501,11 +505,20 @@ def test_only_voter_on_an_older_copy_returns_to_the_cluster_that_it_has_grown(ru
         first.kill()
         assert get(last, "precious") == b"data"
         etcdctl(last.endpoint, "put", "precious", "later")
+        shutil.copytree(first.data, tmp_path / "volume")
         roll_back(first, tmp_path / "saved")
         first.start()
         first.await_line("repair_finished")
         assert get(first, "precious") == b"later"
         assert finding(last, "unshared_writes")
+        if is_mounted:
+            identity = last.data / "identity.json"
+            wait_until(lambda: any(keeper for *_, keeper in json.loads(identity.read_text())["sightings"]), START_S)
+            assert not finding(last, "vanished_timeline")
+            first.kill()
+            roll_back(first, tmp_path / "volume")
+            first.start()
+            wait_until(lambda: first.peer_url in finding(last, "vanished_timeline"), START_S)
 
 
 @pytest.mark.long
