@@ -59,9 +59,9 @@ def after_request(memory: Memory, table: Configuration, request: RepairRequest) 
 
 
 def vanished(memory: Memory, table: Configuration, heard: Collection[TimelineId]) -> tuple[Sighting, ...]:
-    """Return the sightings of timelines that are not `heard`, and those whose keeper is no member any more.
+    """Return the sightings of timelines that are not `heard`, and those whose keeper is gone for good.
 
     A member that awaits a choice has none, because the command that ends them would also let it serve.
     """
-    seen = () if memory.awaits_choice else memory.sightings
-    return tuple([at for at in seen if (at.keeper not in table.members if at.keeper else at.timeline not in heard)])
+    seen, keepers = () if memory.awaits_choice else memory.sightings, table.members | table.awaited()
+    return tuple([each for each in seen if (each.keeper not in keepers if each.keeper else each.timeline not in heard)])
