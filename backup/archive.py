@@ -428,7 +428,8 @@ class Archive:
         A name gives its file a fixed time within each `SCRUB_MS`, so a new leader goes on where the last one has ended.
         """
         since_ms, self._scrubbed_ms = max(self._scrubbed_ms or now_ms, now_ms - SCRUB_STEP_MS_MAX), now_ms
-        for file in (file for each in line for file in (*each.logs, *each.pieces.values())):
+        files: list[File] = [log for each in line for log in each.logs]
+        for file in files + [piece for each in line for piece in each.pieces.values()]:
             if (crc32(file.name.encode()) * 1000 - since_ms) % SCRUB_MS < now_ms - since_ms and file not in deleted:
                 with suppress(FileDamaged):  # the next catalog does without it
                     self.get(file.name)

@@ -54,7 +54,7 @@ app = Command("backup", __doc__)
 
 def _check_own_clock(catalog: Catalog, to: str) -> None:
     """Refuse a time that counts from now on a machine whose clock has not reached the last upload."""
-    uploads_ms = [each.stored_ms[log.name] for each in catalog.histories.values() for log in each.logs[-1:]]
+    uploads_ms = [each.stored_ms[log.name] for each in catalog.with_data()[-1:] for log in each.logs[-1:]]
     now = datetime.now().astimezone()
     behind = timedelta(milliseconds=max(uploads_ms, default=0) - unix_ms_of(now))
     if behind > timedelta(milliseconds=STEP_MS_MAX) and (own := parse_moment(to, now)) != parse_moment(
