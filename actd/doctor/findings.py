@@ -463,11 +463,12 @@ def _vanished(reading: Reading) -> Iterator[Finding]:
     seen = {(each.timeline, each.peer_url) for member in reading.answering for each in member.state.vanished_timelines}
     for timeline in sorted({timeline for timeline, _ in seen}):
         urls = ", ".join(sorted(url for each, url in seen if each == timeline))
+        knowing = next(at.name for at in reading.answering if at.state.vanished_timelines)
         evidence = f"A history of timeline {timeline} had writes that this cluster lacks, at {urls}. Nobody has chosen."
         remedy = (
             "They are in the directory that has run there, such as a wrong volume or one below a mount point; "
             "`actd snapshot` saves it. A machine that is only down serves that history again when it starts. "
-            "If it stays away, keep this cluster's own timeline, which ends the finding:"
+            f"If it stays away, or was a drill, end the finding on {knowing} with this cluster's own timeline:"
         )
         steps = ("actd timeline show", "actd timeline keep TIMELINE")
         yield Finding("vanished_timeline", "bad", "Writes of another history have vanished", evidence, remedy, steps)

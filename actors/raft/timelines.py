@@ -538,7 +538,9 @@ class Timelines:
 
     def _note_diverged(self, core: Raft, urls: tuple[str, ...]) -> None:
         self._diverged_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
-        self._remember(after_sight(self.memory, core.configuration, self.own, urls))
+        there = [member for member, each in core.configuration.members.items() if set(each.peer_urls) & set(urls)]
+        if not any(self._probes.shares_leader(member, core.now) for member in there):  # a drill claims its URLs too
+            self._remember(after_sight(self.memory, core.configuration, self.own, urls))
 
     def _on_marks(self, core: Raft, member: MemberId, has_marks: bool) -> None:
         self._remember(after_ping(self.memory, core.configuration, member, has_marks=has_marks))

@@ -34,12 +34,13 @@ def after_ping(memory: Memory, table: Configuration, member: MemberId, *, has_ma
     """Return `memory` after a member has told whether its directory has marked data."""
     if not has_marks:
         return memory._replace(sightings=tuple([each for each in memory.sightings if each.keeper != member]))
-    urls = table.members[member].peer_urls[:1] if member in table.members else ()
-    if any(each.keeper == member for each in memory.sightings):
+    if member not in table.members or any(each.keeper == member for each in memory.sightings):
         return memory
-    seen = [Sighting(memory.timeline, url) for url in urls]  # as while it has waited for its repair
-    memory = memory._replace(sightings=tuple([each for each in memory.sightings if each not in seen]))
-    return _with(memory, [each._replace(keeper=member) for each in seen])
+    # A repair has given it this id, and has kept what was seen there before.
+    urls = table.members[member].peer_urls
+    kept = [at for at in memory.sightings if at.peer_url in urls and (at.keeper or at.timeline == memory.timeline)]
+    memory = memory._replace(sightings=tuple([each for each in memory.sightings if each not in kept]))
+    return _with(memory, [Sighting(memory.timeline, url, member) for url in urls[:1]])
 
 
 def _with(memory: Memory, seen: list[Sighting]) -> Memory:

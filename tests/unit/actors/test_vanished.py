@@ -5,11 +5,13 @@ from test_peer_admission import raft_of
 from test_probes import pinging_driver
 from test_raft import N2, N3
 
-from actors.raft.vanished import vanished
+from actors.raft.vanished import after_ping, after_sight, vanished
 from protocol.damage import Damage
 from protocol.entries import LOG_START
 from protocol.messages import peer
-from protocol.types import StoreId
+from protocol.node import Memory, Sighting
+from protocol.timeline import TimelineId
+from protocol.types import MemberId, StoreId
 
 
 @pytest.mark.parametrize(
@@ -35,3 +37,22 @@ def test_marks_of_a_replaced_member(answers: tuple[bool | None, ...], damage: Da
     timelines.on_repair_request(core, request)
     later = core.configuration.alone(N2, core.configuration.members[N2])
     assert [each.peer_url for each in vanished(timelines.memory, later, ())] == list(urls) * is_reported
+
+
+def test_successor_with_marks_ends_what_was_seen_at_all_its_addresses() -> None:
+    table = raft_of(pinging_driver()).configuration
+    urls = ("http://n3:2380", "http://n3:2381")
+    table.members[N3] = table.members[N3]._replace(peer_urls=urls)
+    memory = Memory(TimelineId(7), sightings=(Sighting(TimelineId(7), urls[0], MemberId(99)),))
+    memory = after_sight(memory, table, memory.timeline, urls)
+    assert len(vanished(memory, table, ())) == 3
+    assert not vanished(after_ping(memory, table, N3, has_marks=True), table, ())
+
+
+@pytest.mark.parametrize("is_drill", [False, True])
+def test_other_history_is_not_at_the_address_of_a_member_that_shares_the_leader(*, is_drill: bool) -> None:
+    driver = pinging_driver()
+    facts = {"sent_at": driver.now, "unix_ms": 0, "has_leader": is_drill, "shares_leader": True}
+    driver.turn(peer.DurablePingReply(durable=LOG_START, asker=LOG_START, **facts), sender=N3)
+    driver.actor.timelines.on_contradicted(raft_of(driver), N3)
+    assert bool(driver.actor.timelines.memory.sightings) != is_drill
