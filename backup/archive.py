@@ -425,7 +425,7 @@ class Archive:
     def _scrub(self, line: list[History], deleted: set[File], now_ms: int) -> Iterator[None]:
         """Read the files whose turn has come since the last call. Each copy inherits the pieces that it shares.
 
-        A name gives its file a fixed time within each `SCRUB_MS`, so a new leader goes on where the last one has ended.
+        A name gives its file a fixed time within each `SCRUB_MS`, so a new leader needs no state to go on.
         """
         since_ms, self._scrubbed_ms = max(self._scrubbed_ms or now_ms, now_ms - SCRUB_STEP_MS_MAX), now_ms
         files: list[File] = [log for each in line for log in each.logs]

@@ -159,7 +159,7 @@ class Divergence:
         if not any(report.proof(each) in report.proofs for each in stores - {NO_STORE}):
             return False
         is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
-        is_other = is_other or (self._witness is not None and report.committed == self._witnessed)  # also after a cut
+        is_other = is_other or (index > 0 and report.committed == self._witnessed)  # also after a cut
         is_other = is_other or report.timeline in report.rolled_back  # only one of the two may be able to tell
         is_ahead = index > core.log.last.index or report.voter_changes > core.configuration.voter_changes
         if not (is_other or (is_ahead and self._leads_without_entry(core))):

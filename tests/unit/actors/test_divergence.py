@@ -197,6 +197,15 @@ def report_commit(
     driver.actor.divergence.on_report(raft_of(driver), proven)
 
 
+def test_answer_of_a_node_without_a_log_makes_no_new_member_a_witness() -> None:
+    """Both have committed nothing."""
+    driver = bound_driver()
+    report = peer.brief_report(ClusterId(9), "n3", ("http://n3:2380",), EMPTY_LINEAGE[0])
+    report = report.model_copy(update={"proofs": (report.proof(STORES[N1]),)})
+    parted = report.model_copy(update={"rolled_back": (report.timeline,)})
+    assert [driver.actor.divergence.on_report(raft_of(driver), each) for each in (parted, report)] == [True, False]
+
+
 def report_change_of_voters(driver: RaftDriver) -> None:
     report_commit(driver, (0, 0), voter_changes=raft_of(driver).configuration.voter_changes + 1)
 
