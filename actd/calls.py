@@ -25,6 +25,7 @@ from actd.results import (
     construct_unchecked,
     printable,
 )
+from actd.units import duration_text
 from protocol import rpcs
 from protocol.documents import history
 from protocol.documents.rpc import decode, encode
@@ -319,9 +320,17 @@ def revision_at(time: datetime, *, timeout_s: float | None = None) -> Call[int]:
 
 def _read_revision(body: bytes) -> int:
     found = decode(history.RevisionAt, body)
-    if found.revision is None:
-        raise DoubtfulTime(*found.between or (0, 0))
-    return found.revision
+    if found.revision is not None:
+        return found.revision
+    first, last = found.between or (0, 0)
+    if not found.by_cluster:
+        raise DoubtfulTime(first, last)
+    reason = "no leader has compared its clock with that of the backup's bucket"
+    if found.ahead_ms:
+        differs = f"{duration_text(abs(found.ahead_ms) / 1000)} {'ahead of' if found.ahead_ms > 0 else 'behind'}"
+        reason = f"the cluster's clock was {differs} that of the backup's bucket"
+    remedy = f"give one of the revisions from {first} to {last}. By the cluster's clock it is {found.by_cluster}"
+    raise DoubtfulTime(first, last, f"{reason} then; {remedy}")
 
 
 def expiring(revisions: Iterable[int]) -> Call[history.Revisions]:

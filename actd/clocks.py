@@ -1,11 +1,10 @@
-"""Compares the clock of this machine and that of the backup's bucket with the voters', before a time is asked."""
+"""Compares the clock of this machine with the voters', before a time is asked. The members compare the bucket's."""
 
 import asyncio
 import contextlib
 import statistics
 import time
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Final
 
 from actd.aio import AsyncClient
@@ -13,16 +12,14 @@ from actd.doctor import Doctor
 from actd.doctor.reading import CLOCK_SKEW_S, clock_ahead_s
 from actd.errors import ActdError, Compacted, DoubtfulTime
 from actd.units import duration_text
-from protocol.documents.status import BackupProgress, ClockError
+from protocol.documents.status import BackupProgress
 
 MEASURING_S: Final = 5.0
 POLL_S: Final = 0.25
-LEADER_S: Final = 1.0
-"""For so long a read looks for the leader, because a member that is down delays it as much."""
 
 
 async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_writing: bool = False) -> None:
-    """Raise `DoubtfulTime` if `moment` means another revision by the cluster's clock than by this one or its bucket's.
+    """Raise `DoubtfulTime` if `moment` means another revision by the cluster's clock than by this machine's.
 
     None is a moment of another history, for which the clocks must agree. If it `is_for_writing`, they must be known.
     """
@@ -50,8 +47,8 @@ async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_w
     for ahead_s in sorted({statistics.median_low(clocks_s), statistics.median_high(clocks_s)}):  # two are no majority
         if abs(ahead_s) > CLOCK_SKEW_S:
             await _check_clock(client, moment, ahead_s)
-    if moment is not None and state.backup_settings is not None:
-        await check_measured_clocks(client, moment, is_for_writing=is_for_writing)
+    if is_for_writing and moment is not None and state.backup_settings is not None:
+        await await_measurement(client, moment)
 
 
 async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: float) -> None:
@@ -67,55 +64,24 @@ async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: fl
     raise DoubtfulTime(min(own, theirs), max(own, theirs), text)
 
 
-async def check_measured_clocks(client: AsyncClient, moment: datetime, *, is_for_writing: bool) -> None:
-    """Do the part of `check_clocks` for the bucket, by the rule of `backup.clocks`. A new leader gets `MEASURING_S`."""
-    give_up_at = time.monotonic() + MEASURING_S * is_for_writing
-    ask = partial(_progress, client, MEASURING_S if is_for_writing else LEADER_S)
-    while not _has_measured(backup := await ask()) and time.monotonic() < give_up_at:  # noqa: ASYNC110
+async def await_measurement(client: AsyncClient, moment: datetime) -> None:
+    """Raise `DoubtfulTime` unless the log has what the bucket shows of the leader's clock, or gets it in time."""
+    give_up_at = time.monotonic() + MEASURING_S
+    while not (await _progress(client)).is_clock_recorded:
+        if time.monotonic() >= give_up_at:
+            with contextlib.suppress(Compacted):  # then the backup is read, and tells it
+                found = await client.revision_at(moment)
+                reason = "the leader has release 0.3, does not answer at its client URL, or has not reached the bucket"
+                text = f"nothing confirms the cluster's clock, because {reason}; give a revision. By that clock it is"
+                raise DoubtfulTime(found, found, f"{text} {found}")
+            return
         await asyncio.sleep(POLL_S)
-    # As without a backup, a read goes on before its beginning, and while it does not work.
-    errors = [each for each in backup.clock_errors if is_for_writing or each.ahead_s or (each.last and int(each.after))]
-    if not (errors or is_for_writing):
-        return
-    with contextlib.suppress(Compacted):  # then the backup is read, and tells it
-        found = await client.revision_at(moment)
-        if backup.generation is None and is_for_writing:
-            reason = "the leader has release 0.3, does not answer at its client URL, or has not reached the bucket"
-            text = f"nothing confirms the cluster's clock, because {reason}; give a revision. By that clock it is"
-            raise DoubtfulTime(found, found, f"{text} {found}")
-        for error in errors:
-            await _check_measured_clock(client, moment, found, error)
 
 
-async def _progress(client: AsyncClient, timeout_s: float) -> BackupProgress:
+async def _progress(client: AsyncClient) -> BackupProgress:
     """Return the leader's; an empty one if that does not answer."""
     if (state := await client.member_status()).is_leader:
         return state.backup
-    async with Doctor(client, timeout_s) as doctor:
+    async with Doctor(client, MEASURING_S) as doctor:
         leader = (await doctor.read(with_clients=False)).leader
     return leader.state.backup if leader else BackupProgress()
-
-
-def _has_measured(backup: BackupProgress) -> bool:
-    return backup.generation is not None and all(each.ahead_s or each.last for each in backup.clock_errors)
-
-
-async def _check_measured_clock(client: AsyncClient, moment: datetime, found: int, error: ClockError) -> None:
-    after, last = max(int(error.after), 1), int(error.last or (await client.status()).revision)
-    if 0 < int(error.until_ms) <= moment.timestamp() * 1000:  # they were all made by then, whatever their times say
-        if found >= last:
-            return
-        after, last = found, (await client.status()).revision
-    elif not after <= found <= last:
-        return
-    reason = "no leader has compared its clock with that of the backup's bucket"
-    if error.ahead_s:
-        other = last if error.ahead_s > 0 else after
-        with contextlib.suppress(Compacted, DoubtfulTime, OverflowError):
-            other = min(max(await client.revision_at(moment + timedelta(seconds=error.ahead_s)), after), last)
-        after, last = sorted((found, other))
-        differs = f"{duration_text(abs(error.ahead_s))} {'ahead of' if error.ahead_s > 0 else 'behind'}"
-        reason = f"the cluster's clock was {differs} that of the backup's bucket"
-    if after != last:
-        text = f"{reason} then; give one of the revisions from {after} to {last}. By the cluster's clock it is {found}"
-        raise DoubtfulTime(after, last, text)

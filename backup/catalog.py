@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
+from config.backup import BackupConfig
 from protocol.documents.history import unix_ms_of
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import NodeError
@@ -98,6 +99,8 @@ class About(BaseModel):
     """The timelines of those that descend from it. Their own descendants are branches too, and can delete them."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
+    interval_ms: Count = 0
+    """For so long a write can wait for its upload."""
     is_successor: bool = False
     """A restore at the start has begun it, after its parent's silence. So it is no drill if that wakes up."""
     ceded_at: Count = 0
@@ -116,6 +119,11 @@ class About(BaseModel):
     """The earlier generations whose loss of moments it has reported."""
     ends: tuple[tuple[int, int, int], ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     """The last earlier generations, each with its last restorable index, and until when that is to be kept."""
+
+    @classmethod
+    def of(cls, config: BackupConfig, *, is_encrypted: bool) -> About:
+        beats, interval_ms = config.restore_at_start, config.interval_ms
+        return cls(keep_ms=config.keep_ms, beats=beats, interval_ms=interval_ms, is_encrypted=is_encrypted)
 
     def follows(self, other: About) -> bool:
         """Return whether its timeline is that of `other`, or descends from that. A fork is another cluster."""

@@ -5,12 +5,17 @@ too late, and only the clocks of these two matter. One that was not measured can
 """
 
 from bisect import bisect_right
-from itertools import groupby, pairwise
-from typing import NamedTuple
+from collections.abc import Iterator
+from itertools import groupby, pairwise, takewhile
+from math import inf
+from typing import Final, NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
-from backup.names import Measurement, Point
+from backup.names import LogFile, Measurement, Point
 from protocol.entries import STEP_MS_MAX
+
+LATE_MS: Final = 2 * STEP_MS_MAX
+"""Beyond the interval, an upload can be so late by its request and the tolerance of the clocks."""
 
 
 class WrongClock(NamedTuple):
@@ -43,7 +48,10 @@ def measurements(history: History) -> list[Measurement]:
 
 
 def unmeasured(history: History) -> list[Measurement]:
-    """Return the files of each term that has uploaded writes, and no note. Before the first note, that is 0.3."""
+    """Return the files of each term that has uploaded writes, and no note, and those of `_late_writes`.
+
+    Before the first note, a term is of release 0.3.
+    """
     terms = {each.at.term for each in measurements(history)}
     first = min(terms, default=history.end.term)
     merged, found = {log.last for log in history.logs if log.level}, []
@@ -53,7 +61,31 @@ def unmeasured(history: History) -> list[Measurement]:
         own = [(before, at) for before, at in pairs if before.term == term or at not in merged]
         if term > first and term not in terms and any(at.revision > before.revision for before, at in own):
             found.append(Measurement(pairs[0][0], pairs[-1][1], None))
-    return found
+    return [*found, *_late_writes(history)]
+
+
+def _late_writes(history: History) -> Iterator[Measurement]:
+    """Yield the last writes of each term if they have reached the bucket late, and after the term's last measurement.
+
+    The clock of a paused machine is behind without a step, and the next boot sets it.
+    """
+    stored_ms, wait_ms = history.stored_ms, history.about.interval_ms if history.about else 0
+    notes = sorted(history.notes("clock"), key=lambda note: stored_ms[note.name])  # each measurement renews one
+    measured_ms = {note.measurement.at.term: stored_ms[note.name] for note in notes if note.measurement}
+    first_ms = min(stored_ms.values(), default=0)  # in a backup that was copied, all files are late
+
+    def ahead_ms(log: LogFile) -> int:
+        return log.last.unix_ms - stored_ms[log.name]
+
+    def is_late(log: LogFile) -> bool:
+        is_unmeasured = stored_ms[log.name] > measured_ms.get(log.last.term, inf) and not log.level
+        return is_unmeasured and first_ms <= log.last.unix_ms and 0 < wait_ms < -ahead_ms(log) - LATE_MS
+
+    pairs = [(before.last, log) for before, log in pairwise(history.logs) if before.last.term == log.last.term]
+    writes = [(before, log) for before, log in pairs if before.revision < log.last.revision]
+    for _, of_term in groupby(reversed(writes), key=lambda pair: pair[0].term):
+        if late := list(takewhile(lambda pair: is_late(pair[1]) and not pair[1].last.is_doubtful, of_term)):
+            yield Measurement(late[-1][0], late[0][1].last, min(ahead_ms(log) for _, log in late))
 
 
 def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:

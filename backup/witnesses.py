@@ -1,24 +1,20 @@
 """The members' hash checks in the log, and what they say about the store that is to be copied."""
 
-from typing import Final
-
 from backup.replay import is_of_copy
-from protocol.commands import CommandKind, decode_batch
+from protocol.commands import CHECK_COMMANDS, CommandKind, decode_batch
 from protocol.entries import INCONSISTENT_STORE, Entry, EntryKind, MemberHash, decode_member_hash
 from protocol.types import MemberId
-
-_HASH_CHECKS: Final = (bytes([CommandKind.HASH_CHECK]), bytes([CommandKind.MEMBER_HASH]))
 
 
 def is_needed(entries: list[Entry]) -> bool:
     """Whether a restore needs some of them. Of the hash checks, it reads only that a store was replaced."""
-    return not all(map(is_hash_check, entries)) or any(map(is_of_copy, complete_hashes(entries)))
+    return not all(map(is_check, entries)) or any(map(is_of_copy, complete_hashes(entries)))
 
 
 def complete_hashes(entries: list[Entry]) -> list[MemberHash]:
     batches = [decode_batch(entry.data) for entry in entries if entry.kind == EntryKind.COMMANDS]
     bodies = [body for batch in batches for kind, body in batch.commands if kind == CommandKind.AS_NODE]
-    hashes = [decode_member_hash(body[1:]) for body in bodies if body[:1] == _HASH_CHECKS[1]]
+    hashes = [decode_member_hash(body[1:]) for body in bodies if body[0] == CommandKind.MEMBER_HASH]
     return [each for each in hashes if each.is_complete]
 
 
@@ -43,8 +39,8 @@ def is_contradicted(member: MemberId, hashes: list[MemberHash]) -> bool:
     return any(own.crc == INCONSISTENT_STORE or each.crc not in (own.crc, INCONSISTENT_STORE) for own, each in pairs)
 
 
-def is_hash_check(entry: Entry) -> bool:
-    """Whether an entry only compares the members' stores, which an idle cluster does too."""
+def is_check(entry: Entry) -> bool:
+    """Whether an entry only compares the members' stores or clocks, which an idle cluster does too."""
     return entry.kind == EntryKind.COMMANDS and all(
-        kind == CommandKind.AS_NODE and body[:1] in _HASH_CHECKS for kind, body in decode_batch(entry.data).commands
+        kind == CommandKind.AS_NODE and body[0] in CHECK_COMMANDS for kind, body in decode_batch(entry.data).commands
     )

@@ -16,8 +16,8 @@ from typing import Annotated, Final
 
 import typer
 
-from actd.moments import parse_moment
-from actd.units import duration_text, size_text
+from actd.moments import Moment, moment_text, parse_moment
+from actd.units import size_text
 from actors.feeder.position import Position
 from actors.supervisor.data_dir import INCARNATION_EPOCH_S
 from backup.archive import Archive, FileDamaged, KeyMissing
@@ -28,8 +28,7 @@ from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation,
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
-from protocol.documents.history import unix_ms_of
-from protocol.entries import LOG_START, STEP_MS_MAX, LogPosition
+from protocol.entries import LOG_START, LogPosition
 from protocol.errors import ConfigError
 from protocol.timeline import timeline_text
 from protocol.types import Index
@@ -45,25 +44,23 @@ END: Final = "end"
 """The default of --to. It is not empty, because so is the unset variable of a script."""
 
 Url = Annotated[str, typer.Argument(help="s3://BUCKET/PREFIX, gs://, az:// or file:///DIR")]
-To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "10 minutes ago"')]
+To = Annotated[str, typer.Option(help='a revision, entry:INDEX, or a time such as "2030-05-02 14:05:30"')]
 Identities = Annotated[list[Path] | None, typer.Option(help="file with the private key of an encrypted backup")]
 Chosen = Annotated[int | None, typer.Option(min=1, help="one of `actd backup list`, if the choice is not clear")]
 
 app = Command("backup", __doc__)
 
 
-def _check_own_clock(catalog: Catalog, to: str) -> None:
-    """Refuse a time that counts from now on a machine whose clock has not reached the last upload."""
-    uploads_ms = [each.stored_ms[log.name] for each in catalog.with_data()[-1:] for log in each.logs[-1:]]
+def fixed_moment(to: str) -> Moment:
+    """Return the moment of `--to`, or raise `ConfigError`. Without a cluster, nothing confirms this machine's clock."""
     now = datetime.now().astimezone()
-    behind = timedelta(milliseconds=max(uploads_ms, default=0) - unix_ms_of(now))
-    if behind > timedelta(milliseconds=STEP_MS_MAX) and (own := parse_moment(to, now)) != parse_moment(
-        to, now + behind
-    ):
-        raise ConfigError(
-            f"--to: this machine's clock is at least {duration_text(behind.total_seconds())} behind the bucket's; give "
-            f"a date and a time. By this clock it is {own}"
-        )
+    try:
+        moment = parse_moment(to, now)
+        if isinstance(moment, int) or moment == parse_moment(to, now + timedelta(days=2)):
+            return moment
+    except ValueError as error:
+        raise ConfigError(f"--to: {error}") from None
+    raise ConfigError(f'--to: give a date and a time. If this clock is right, that is --to "{moment_text(moment)}"')
 
 
 class Source:
@@ -79,18 +76,13 @@ class Source:
         *,
         may_be_drill: bool = False,
     ) -> None:
-        try:
-            entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
-            self._target = Target(index=int(entry[1])) if entry else Target.of(None if to == END else parse_moment(to))
-        except ValueError as error:
-            raise ConfigError(f"--to: {error}") from None
+        entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
+        self._target = Target(index=int(entry[1])) if entry else Target.of(None if to == END else fixed_moment(to))
         self._archive = open_archive(url, identities or ())
         if reason := stale_listing(url):
             typer.echo(f"warning: {reason}; mount it anew, or give the URL of the bucket itself", err=True)
         # Twice, because a web page in place of a listing's later page looks like its end.
         catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=lambda each: len(each.with_data()))
-        if self._target.unix_ms is not None:
-            _check_own_clock(catalog, to)
         self._history = catalog.choose(self._target, generation)
         if generation is None and self._target.unix_ms is None and not self._target.is_end:
             catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from actd.moments import parse_moment
 from actd.units import duration_text
 from actors.feeder.client import LocalClient
 from actors.feeder.comparison import compare_with_copy
@@ -26,7 +25,7 @@ from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
 from backup.clocks import clock_error_text, clock_warning
 from backup.names import Point
 from backup.reading import check_clock, open_archive, replaying
-from commands.backup import END, Chosen, Identities, Source, revision_by_clock
+from commands.backup import END, Chosen, Identities, Source, fixed_moment, revision_by_clock
 from commands.command import Command
 from commands.follower import (
     Flags,
@@ -243,10 +242,7 @@ class Promotion:
         self._promised = 0
         """The entry that the plan says it will reach, unless its time comes first."""
         if to not in (END, HERE, READABLE):
-            try:
-                moment = parse_moment(to)
-            except ValueError as error:
-                raise ConfigError(f"--to: {error}") from None
+            moment = fixed_moment(to)
             if not isinstance(moment, datetime):
                 raise ConfigError("--to: give end, readable, here or a time; `actd restore` takes a revision")
             self._until_ms = unix_ms_of(moment)

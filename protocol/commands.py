@@ -63,8 +63,14 @@ class CommandKind(IntEnum):
     DOWNGRADE = 44
     FEED = 45
     """Entries of the source that the cluster follows (`protocol.feed`); only within `AS_NODE`."""
+    CLOCK_CHECK = 46
+    """What the backup's bucket shows of the members' time (`protocol.clocks`); only within `AS_NODE`."""
     V2 = 50
     """A write of etcd's v2 keys API (`protocol.v2`)."""
+
+
+CHECK_COMMANDS: Final = (CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.CLOCK_CHECK)
+"""With these, members check their stores and clocks. They change no data, and an idle cluster makes them too."""
 
 
 class ReadKind(IntEnum):

@@ -52,14 +52,14 @@ ADDED: Final[dict[Version, dict[str, str]]] = {
         ),
     },
     V0_4: {
-        "command": "ASSIGN_HASHED_TOKEN FEED",
+        "command": "ASSIGN_HASHED_TOKEN FEED CLOCK_CHECK",
         "message": (
             "TimelineReport TimelineChosen UnverifiedHeartbeatReply DamagedLogState DamagedPing Announcement "
             "SoleHeartbeat VotersChanged ChainedAppend ApplierBehind VolumeFull DurablePingReply LedPing "
             "ForwardSlowProposal ChainedOffer"
         ),
         "change": "ALLOW_REPAIR",
-        "format": "hash-check/2 store-origin/1 entry-time/2",
+        "format": "hash-check/2 store-origin/1 entry-time/2 clock-check/1",
     },
 }
 """The names of what each version has added, by category. The first also has those of all versions before it."""

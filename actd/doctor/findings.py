@@ -918,8 +918,8 @@ def _backup_place(reading: Reading) -> Iterator[Finding]:
             "Unless you have changed the URL or moved a generation away, find out what deletes files. What is left:"
         )
         yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
-    for error in [each for each in leader.state.backup.clock_errors if each.ahead_s and not each.last][-1:]:
-        evidence = f"It is {error.ahead_s:+.0f} s from it, so `restore` and `undo` refuse times that are near a write."
+    if ahead_s := leader.state.backup.clock_ahead_s:
+        evidence = f"It is {ahead_s:+.0f} s from it, so `restore` and `undo` refuse times that are near a write."
         remedy = "Set the clock that is wrong. It is measured again at a write, at most once a minute."
         yield Finding("backup_clock", "warn", "The cluster's clock is not that of its bucket", evidence, remedy)
     if leader.state.backup.branches:

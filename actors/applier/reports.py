@@ -83,8 +83,12 @@ class AppliedReports:
                 effects.append(_log_deletions(store))
             if self._has_backup:
                 point = (applied, store.term, store.revision, store.unix_ms, store.doubts)
-                highest_ms, headroom_bytes = store.highest_ms, store.keys.headroom_bytes
-                applied_point = PointApplied.make(point=point, highest_ms=highest_ms, headroom_bytes=headroom_bytes)
+                applied_point = PointApplied.make(
+                    point=point,
+                    highest_ms=store.highest_ms,
+                    headroom_bytes=store.keys.headroom_bytes,
+                    clock_errors=store.clock_errors,
+                )
                 effects.append(Send("raft", applied_point))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))

@@ -128,7 +128,7 @@ class BackupActor:
         """The generation that is to have that write, before this actor has chosen one."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
-        self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
+        self._about = About.of(config, is_encrypted=any(archive.recipients))
         self._is_relieved = bool(self._generation.began_ms)
         """It owes the archive nothing: it only checks, has written the last entries, or another actor goes on."""
         self._rivals = 0
@@ -979,7 +979,8 @@ class BackupActor:
             vanished_time=self._about.vanished_ms // 1000 or None,
             branches=self._rivals or None,
             generation=self._generation.began_ms * self._has_matched or None,
-            clock_errors=self._clock.errors,
+            clock_ahead_s=self._clock.ahead_s,
+            is_clock_recorded=self._clock.is_recorded or None,
         )
         restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
         # raft holds an only voter's writes while they are not uploaded, and after a gap no successor could use them.

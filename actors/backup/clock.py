@@ -1,4 +1,4 @@
-"""Measures the members' time against the bucket's, and notes the result there (`backup.clocks`).
+"""Measures the members' time against the bucket's, and notes the result there (`backup.clocks`) and in the log.
 
 The bucket dates a probe between the beginning and the end of its request. So a late upload cannot look like a wrong
 clock, and the result is in a name, which a copy of the backup keeps.
@@ -15,10 +15,10 @@ from backup.catalog import NOWHERE, History
 from backup.clocks import measurements, unmeasured, wrong_clocks
 from backup.names import Generation, Measurement, Point
 from backup.witnesses import is_needed
-from protocol.documents.status import ClockError
+from protocol.clocks import CLOCK_ERRORS_MAX, ClockCheck, ClockError, pack_errors, unpack_errors
 from protocol.entries import STEP_MS_MAX, Entry, time_of
 from protocol.errors import NodeError
-from protocol.messages.raft_backup import LogRead
+from protocol.messages.raft_backup import LogRead, RecordClocks
 from storage.mvcc.stamps import JUMP_MS
 
 PROBE_MS_MAX: Final = 1500
@@ -29,7 +29,7 @@ NOISE_MS: Final = 1500
 OFFSET_NOISE_MS: Final = 500
 """The readings of the members' time before and after a probe must agree so well."""
 POLL_MS: Final = 50
-REPORTED_MAX: Final = 100
+CONFIRMING_MS: Final = 10_000
 
 
 class Clock:
@@ -39,7 +39,12 @@ class Clock:
         self.leads_since = 0
         """When the actor has started, on the monotonic clock."""
         self._term = term
-        self._errors: tuple[ClockError, ...] = ()
+        self._errors: list[ClockError] = []
+        self._steps: list[ClockError] = []
+        """The writes before each step of the clock. They are in doubt until the next measurement."""
+        self._recorded = self._wanted = b""
+        """The errors that the store has, and that it is to have."""
+        self._confirmed, self._confirms_until = (0, 0), 0
         self._measured: list[Measurement] = []
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
@@ -58,13 +63,14 @@ class Clock:
         self._has_stepped = False
 
     @property
-    def errors(self) -> tuple[ClockError, ...]:
-        """For the times of the history, whose readers need no access to the bucket."""
-        after, has_writes = str(self._since.revision), self._last.revision > self._since.revision
-        if self._has_stepped and has_writes:
-            return (*self._errors, ClockError(after=after, last=str(self._last.revision), ahead_s=0))
-        is_open = self._noted_ms is None and (has_writes or bool(self._unnoted))
-        return self._errors + (ClockError(after=after, ahead_s=0),) * is_open
+    def ahead_s(self) -> float | None:
+        """The last result, if it is beyond the tolerance."""
+        return self._noted_ms / 1000 if self._noted_ms and abs(self._noted_ms) > STEP_MS_MAX else None
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether this leader has measured, and the store has all that it knows."""
+        return self._noted_ms is not None and self._recorded == self._wanted
 
     def on_read(self, read: LogRead, entries: Sequence[Entry], last: Point, written: int) -> None:
         """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
@@ -77,8 +83,14 @@ class Clock:
             self._inherited = self._inherited[0] if self._inherited else time_of(write) or 0, last
         self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
         if read.unix_ms is not None:
-            self._has_stepped = bool(self._step_ms(read.unix_ms - self._tasks.now))
+            step_ms = self._step_ms(read.unix_ms - self._tasks.now) * (last.revision > self._since.revision)
+            if step_ms and not self._has_stepped:
+                step = ClockError(self._since.revision, last.revision, 0, read.unix_ms - min(step_ms, 0))
+                self._steps = [*self._steps[-CLOCK_ERRORS_MAX:], step]
+            self._has_stepped = bool(step_ms)
         self._reads, self._applied, self._last, self._written = self._reads + 1, read.applied, last, written
+        self._recorded = read.clock_errors
+        self._merge()
 
     def _step_ms(self, offset_ms: int) -> int:
         """Return how far the clock was set ahead since the last measurement; 0 for a step within the tolerance."""
@@ -91,24 +103,40 @@ class Clock:
         if since.revision > 1 and all(each.ahead_ms is None for each in measurements(history)):
             self._unnoted = [Measurement(NOWHERE, since, None)]
         self._learn(*measurements(history))
+        self._tasks.add("record", self._keep_recording(), self._tasks.now)
         self._tasks.add("clock", self._keep_measuring(history.generation, is_held), self._tasks.now)
 
     def _learn(self, *measured: Measurement) -> None:
+        """As without a backup, the history answers the times from before the generation."""
         self._measured += measured
-        wrong = wrong_clocks(self._measured + self._unnoted)[-REPORTED_MAX:]
-        rows = {}
-        for each in sorted(wrong, key=lambda each: abs(each.ahead_ms or 0)):  # of equal labels the worst one counts
-            after, last, until = str(each.after.revision), str(each.last.revision) if each.last else "", each.until_ms
-            error = ClockError(after=after, last=last, until_ms=str(until), ahead_s=(each.ahead_ms or 0) / 1000)
-            rows[after, last, until] = error
-        self._errors = tuple(rows.values())
+        wrong = [each for each in wrong_clocks(self._measured) if each.ahead_ms or each.after.revision]
+        self._errors = [
+            ClockError(each.after.revision, each.last.revision if each.last else 0, each.ahead_ms or 0, each.until_ms)
+            for each in wrong
+        ]
+        self._merge()
+
+    def _merge(self) -> None:
+        """The store also has the errors of earlier generations, and of notes that are gone."""
+        errors = [each for each in self._errors if max(each[:2]) <= self._last.revision]  # anybody can add a note
+        own = {each._replace(last=0) for each in (*errors, *self._steps)}
+        others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
+        self._wanted = pack_errors([*others, *errors, *self._steps[-1:] * self._has_stepped])
+
+    def _keep_recording(self) -> Task[None]:
+        """Repeat a confirmation while the doubt lasts, because only the entries after it can end that."""
+        while True:
+            is_confirming = self._last.is_doubtful and self._tasks.now < self._confirms_until
+            if is_confirming or self._wanted != self._recorded:
+                check = ClockCheck(self._wanted, *self._confirmed * is_confirming)
+                self._tasks.tell_raft(RecordClocks(check=check.pack()))
+            yield self._retry_ms
 
     def _keep_measuring(self, generation: Generation, is_held: Callable[[], bool]) -> Task[None]:
         pause_ms = self._retry_ms
         while True:
             has_changed = self._written > self._since.index or self._last.revision > self._since.revision
-            is_due = self._noted_ms is None or has_changed
-            if not is_due or self._offset_ms is None or is_held():
+            if self._offset_ms is None or is_held() or not (has_changed or self._is_unknown(self._offset_ms)):
                 yield self._retry_ms if self._reads else POLL_MS
                 continue
             is_measured = False
@@ -116,6 +144,9 @@ class Clock:
                 is_measured = yield from self._measure(generation, self._offset_ms)
             yield self._interval_ms if is_measured else pause_ms
             pause_ms = self._retry_ms if is_measured else min(2 * pause_ms, self._interval_ms // 10 + self._retry_ms)
+
+    def _is_unknown(self, offset_ms: int) -> bool:
+        return self._noted_ms is None or bool(self._step_ms(offset_ms))
 
     def _measure(self, generation: Generation, offset_ms: int) -> Task[bool]:
         began, last = self._tasks.now, self._last
@@ -135,13 +166,22 @@ class Clock:
             # Nothing tells how long before the generation the clock was already wrong.
             since = self._since if any(each.ahead_ms is not None for each in self._measured) else NOWHERE
             yield from self._note_unmeasured(generation, self.leads_since + offset_ms, ahead_ms)
+            self._confirm(began + offset_ms, ahead_ms)
             if step_ms and self._differs(ahead_ms - step_ms):  # the step can have ended an error, as after a pause
                 yield from self._note(generation, Measurement(since, since, ahead_ms - step_ms))
             yield from self._note(generation, Measurement(since, last := self._last, ahead_ms))
         else:  # somebody can have deleted it
             yield partial(self._archive.write_measurement, generation, self._measured[-1])
         self._since, self._vouched_ms, self._has_stepped = last, offset_ms, False
+        self._merge()
         return True
+
+    def _confirm(self, unix_ms: int, ahead_ms: int) -> None:
+        """A bucket that has seen the clock ahead has one of its own, unlike a folder on this machine."""
+        seen = [each for each in self._measured if each.ahead_ms is not None and each.since != each.at]
+        was_ahead_ms = max(seen, key=lambda each: each.at).ahead_ms or 0 if seen else 0
+        if abs(ahead_ms) <= STEP_MS_MAX < was_ahead_ms:
+            self._confirmed, self._confirms_until = (unix_ms, was_ahead_ms), self._tasks.now + CONFIRMING_MS
 
     def _differs(self, ahead_ms: int) -> bool:
         return self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS
@@ -157,7 +197,8 @@ class Clock:
             self._unnoted.append(Measurement(self._since, self._inherited[1], None))
         self._inherited = None
         while self._unnoted:
-            unknown = self._unnoted[0]._replace(until_ms=began_ms - ahead_ms)
+            unknown = self._unnoted[0]
+            unknown = unknown if unknown.ahead_ms else unknown._replace(until_ms=began_ms - ahead_ms)
             yield partial(self._archive.write_measurement, generation, unknown)
             del self._unnoted[0]
             self._learn(unknown)

@@ -15,7 +15,7 @@ from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target, point_text
 from backup.names import Generation, LogFile, Point
 from protocol.caller import decode_with_identity
-from protocol.commands import CommandKind, decode_batch
+from protocol.commands import CHECK_COMMANDS, CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind, check_checksums, decode_upkeep, has_doubtful_time, time_of
 from protocol.errors import Corruption, NodeError
 from protocol.feed import Feed, SourceEntry, SourceState
@@ -27,9 +27,7 @@ WHICH_IS_RIGHT: Final = (
     "either can be wrong: the source's store if `actd backup verify --all` fails, and the standby if that passes with "
     "a full copy from before that revision"
 )
-_OF_MEMBERS: Final = (
-    CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.ASSIGN_TOKEN, CommandKind.ASSIGN_HASHED_TOKEN
-)  # fmt: skip
+_OF_MEMBERS: Final = (*CHECK_COMMANDS, CommandKind.ASSIGN_TOKEN, CommandKind.ASSIGN_HASHED_TOKEN)
 """Commands that concern only the source's own members."""
 
 

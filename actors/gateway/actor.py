@@ -1,7 +1,7 @@
 """The actor "gateway": the core with all services."""
 
 from actors.gateway.core.router import Core
-from actors.gateway.services import election, lock
+from actors.gateway.services import election, history, lock
 from actors.gateway.services.auth.service import Authenticator, AuthService
 from actors.gateway.services.clients import ClientListService
 from actors.gateway.services.cluster import ClusterService
@@ -54,4 +54,5 @@ class Gateway(Core):
         TraceService(self)
         SourceService(self)
         usage.register(self)
+        history.register(self)
         self.client_list = ClientListService(self, self.watch.hub)

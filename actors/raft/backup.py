@@ -36,6 +36,7 @@ from protocol.messages.raft_backup import (
     PointApplied,
     PointFields,
     ReadLog,
+    RecordClocks,
     WriteOwed,
 )
 from protocol.timeline import Origin, has_fork
@@ -72,7 +73,7 @@ class BackupFeed:
         """Oldest first. Empty on a node without a backup."""
         self.highest: tuple[int, int] = 0, 0
         """An applied index, and the highest time of the store up to there."""
-        self._headroom_bytes = 0
+        self._headroom_bytes, self._clock_errors = 0, b""
         self._may_wake = False
         """The actor has read since it was last woken."""
         self.skipped = Index(0)
@@ -119,6 +120,7 @@ class BackupFeed:
         handlers.add(BackupReported, self._on_report)
         handlers.add(BackupCheckpointBuilt, self._on_built)
         handlers.add(CompareStores, lambda message, _core, _now: self._actor.emit(Send("gateway", message)))
+        handlers.add(RecordClocks, lambda message, _core, _now: self._actor.emit(Send("gateway", message)))
         handlers.add(BuildSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
         handlers.add(DropSnapshot, lambda message, _core, _now: self._actor.emit(Send("applier", message)))
 
@@ -258,7 +260,7 @@ class BackupFeed:
         if is_near and points[-1][4] == message.point[4]:  # a file ends where the count of doubts changes
             points.pop()
         points.append(message.point)
-        self._headroom_bytes = message.headroom_bytes
+        self._headroom_bytes, self._clock_errors = message.headroom_bytes, message.clock_errors
         self._hook.plan()
         if self._may_wake and self._name and self._term is not None and unread_share(core) > FILLED_SHARE:
             self._may_wake = False
@@ -307,6 +309,7 @@ class BackupFeed:
             hold=self.fence.hold(core, now) if self.fence else 0,
             has_leader=core.leader != NO_MEMBER,
             headroom_bytes=self._headroom_bytes,
+            clock_errors=self._clock_errors,
         )
         self._actor.emit(Send(BACKUP, read.model_copy(update=found)))
 

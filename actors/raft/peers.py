@@ -39,7 +39,15 @@ from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Log, Send, SendToUrl, UpdatePeers
 from protocol import codec
 from protocol.caller import decode_token_assignment, decode_with_identity
-from protocol.commands import COMMAND_BYTES_MAX, COMMANDS_PER_BATCH_MAX, CommandKind, ReadKind, decode_kinds_and_bodies
+from protocol.clocks import ClockCheck
+from protocol.commands import (
+    CHECK_COMMANDS,
+    COMMAND_BYTES_MAX,
+    COMMANDS_PER_BATCH_MAX,
+    CommandKind,
+    ReadKind,
+    decode_kinds_and_bodies,
+)
 from protocol.entries import TIME_MARK, decode_hash_check, decode_member_hash
 from protocol.errors import ClientError, Corruption, LogsDiverged, PeerFault
 from protocol.feed import Feed
@@ -71,12 +79,13 @@ _COMMAND_AS_USER: Final = int(CommandKind.AS_USER)
 _AS_NODE: Final = int(CommandKind.AS_NODE)
 _FEED: Final = int(CommandKind.FEED)
 _COMMANDS_OF_NODES: Final = frozenset(map(int, CommandKind)) - {_COMMAND_AS_USER, _AS_NODE}
-_COMMANDS_OF_CLIENTS: Final = _COMMANDS_OF_NODES - {CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH, CommandKind.FEED}
+_COMMANDS_OF_CLIENTS: Final = _COMMANDS_OF_NODES - {*CHECK_COMMANDS, CommandKind.FEED}
 _DECODERS: Final[dict[int, Callable[[bytes], object]]] = {
     CommandKind.ASSIGN_TOKEN: decode_token_assignment,
     CommandKind.ASSIGN_HASHED_TOKEN: decode_token_assignment,
     CommandKind.HASH_CHECK: decode_hash_check,
     CommandKind.MEMBER_HASH: decode_member_hash,
+    CommandKind.CLOCK_CHECK: ClockCheck.unpack,
     CommandKind.V2: decode_v2_command,
 }
 """The commands in formats of our own. A member halts at one that it cannot decode."""

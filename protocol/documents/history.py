@@ -36,6 +36,10 @@ class RevisionAt(Document):
     revision: int | None = None
     between: tuple[int, int] | None = None
     """The second is 0 if a read-only copy may not have that revision yet."""
+    by_cluster: int = 0
+    """Unless it is 0, only the backup's bucket casts doubt on this revision."""
+    ahead_ms: int = 0
+    """How far the cluster's clock was then ahead of the bucket's; 0 if that was not measured."""
 
 
 class ChangesRequest(Document):

@@ -172,18 +172,6 @@ class BackupSettings(Document):
     restore_at_start: bool | None = None
 
 
-class ClockError(Document):
-    """How far the times of the revisions after `after` and up to `last` can be ahead of the backup's bucket."""
-
-    after: str
-    last: str = ""
-    """Empty while it lasts."""
-    until_ms: str = "0"
-    """Unless it is 0, later times are not affected."""
-    ahead_s: Annotated[float, Gauge("actd_backup_clock_offset_seconds")]
-    """0: their clock was not measured."""
-
-
 class BackupProgress(Document):
     """What the leader knows of the backup; the others have only `failing`. None: there is no such thing yet."""
 
@@ -206,7 +194,8 @@ class BackupProgress(Document):
     branches: Annotated[int | None, Gauge("actd_backup_branches")] = None
     generation: Annotated[int | None, Gauge("actd_backup_generation")] = None
     pauses_serving: Annotated[bool | None, Gauge("actd_backup_pauses_serving")] = None
-    clock_errors: tuple[ClockError, ...] = ()
+    clock_ahead_s: Annotated[float | None, Gauge("actd_backup_clock_offset_seconds")] = None
+    is_clock_recorded: Annotated[bool | None, Gauge("actd_backup_clock_recorded")] = None
 
     @property
     def end(self) -> tuple[int, int, int, int]:

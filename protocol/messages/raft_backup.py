@@ -25,6 +25,8 @@ class PointApplied(LocalMessage):
     """As `storage.mvcc.stamps.highest_ms`."""
     headroom_bytes: int = 0
     """As in `KeyCount`."""
+    clock_errors: bytes = b""
+    """Those of the store, as in `ClockCheck`."""
 
 
 class ReadLog(LocalMessage):
@@ -59,6 +61,7 @@ class LogRead(LocalMessage):
     has_leader: bool = True
     hold: int = 0
     headroom_bytes: int = 0
+    clock_errors: bytes = b""
 
 
 class LogFilled(LocalMessage):
@@ -84,6 +87,12 @@ class BeginGeneration(LocalMessage):
 
 class CompareStores(LocalMessage):
     """Through raft to the gateway: propose a complete hash check. The members' hashes follow in the log."""
+
+
+class RecordClocks(LocalMessage):
+    """Through raft to the gateway: propose this packed `ClockCheck`. `LogRead` shows when the store has it."""
+
+    check: bytes
 
 
 class BackupCheckpointBuilt(SnapshotBuilt):

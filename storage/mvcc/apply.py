@@ -11,6 +11,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from protocol.caller import NO_IDENTITY, TokenAssignment, decode_token_assignment, decode_with_identity, hash_prefix
+from protocol.clocks import ClockCheck
 from protocol.commands import CommandKind, Origin, plain_put
 from protocol.entries import GrantedLease, MemberHash, decode_hash_check, decode_member_hash
 from protocol.errors import ClientError, Corruption, ErrorCode
@@ -181,6 +182,9 @@ class CommandHandlers:
             kind, body = body[0], body[1:]
             if kind in (CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH):
                 return self._apply_hash_check(kind, body)
+            if kind == CommandKind.CLOCK_CHECK:
+                self._stamps.record(ClockCheck.unpack(body))
+                return _OK_WITHOUT_BODY
             if kind == CommandKind.FEED and self._source_index is None:
                 return self._feed(Feed.unpack(body), origin)
         elif self.auth.enabled:

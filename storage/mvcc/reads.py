@@ -52,7 +52,7 @@ from storage.mvcc.records import (
     request_bounds,
 )
 from storage.mvcc.sizes import SizesRequest, sizes_slices
-from storage.mvcc.stamps import revisions_at
+from storage.mvcc.stamps import contradiction, revisions_at
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
 from storage.mvcc.txn import is_serializable
@@ -210,11 +210,7 @@ def begin_read(
         if kind == ReadKind.READABLE_RANGES:
             return 0, store.permissions.readable_ranges(identity)
         if kind == ReadKind.REVISION_AT:
-            time = decode(Time, body)
-            first, last = revisions_at(store.engine, store.state(), time.unix_ms, time.now_ms)
-            if store.follows and last == store.revision:  # the source's next writes may be on their way
-                last = 0
-            return 0, encode(RevisionAt(revision=last) if first == last else RevisionAt(between=(first, last)))
+            return 0, encode(_revision_at(store, decode(Time, body)))
         if kind in _PERMISSIONS:
             return 0, b""
         if kind == ReadKind.AS_USER:
@@ -310,6 +306,17 @@ def advance_read(job: ReadJob) -> Result | bytes | None:
         return 0, stop.value
     except ClientError as error:
         return int(error.code), b""
+
+
+def _revision_at(store: MvccStore, time: Time) -> RevisionAt:
+    first, last = revisions_at(store.engine, store.state(), time.unix_ms, time.now_ms)
+    if store.follows and last == store.revision:  # the source's next writes may be on their way
+        last = 0
+    if first != last:
+        return RevisionAt(between=(first, last))
+    if error := contradiction(store.engine, store.state(), time.unix_ms, last):
+        return RevisionAt(between=(error.after, error.last), by_cluster=last, ahead_ms=error.ahead_ms)
+    return RevisionAt(revision=last)
 
 
 def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: Identity) -> tuple[Slices, int]:

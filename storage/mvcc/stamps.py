@@ -8,20 +8,25 @@ A time is *doubtful* if its leader says so, or if it is earlier than the one bef
 time instead, and a row of their own names each stretch of them. If a time goes back, either clock can be the wrong one,
 so the stretch also takes in the revisions with later times, and lasts until the clock has passed those. Only between
 times that differ by more than any zones one is believed: the earlier, if the log has leapt over it, and otherwise the
-later (docs/decisions/0056).
+later (docs/decisions/0056). The backup's bucket is a witness of its own: the stretches in which its clock has differed
+are kept beside the doubts, and it can tell which of the two clocks was the wrong one (`protocol.clocks`).
 
 Invariants: the rows depend only on the log, so nothing is concluded from one that a compaction may have deleted.
 Outside of doubtful stretches their times never decrease. Hash checks cover them, but not etcd's hashes and sizes.
 """
 
+from contextlib import suppress
 from struct import Struct
 from typing import Final, NamedTuple
 
+from protocol.clocks import ClockCheck, ClockError, pack_errors, unpack_errors
 from protocol.entries import STEP_MS_MAX, ZONES_MS, Entry, EntryKind, has_doubtful_time, has_jumped_time, time_of
 from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
 from storage.engine.engine import Engine
 from storage.mvcc.records import (
+    CLOCK_ERRORS_KEY,
+    CONFIRMED_KEY,
     DOUBT_END,
     DOUBT_PREFIX,
     FLOOR_KEY,
@@ -52,7 +57,17 @@ _NOOP: Final = int(EntryKind.NOOP)
 JUMP_MS: Final = 10_000
 """A clock can have become wrong in a longer step that ends a doubt or begins a term. It drifts by less."""
 STEPS_MAX: Final = 64
-TIME_KEYS: Final = (FLOOR_KEY, HIGHEST_KEY, JUMP_KEY, LEAP_KEY, TAKEN_BACK_KEY, TERM_START_KEY, UNDONE_KEY)
+TIME_KEYS: Final = (
+    CLOCK_ERRORS_KEY,
+    CONFIRMED_KEY,
+    FLOOR_KEY,
+    HIGHEST_KEY,
+    JUMP_KEY,
+    LEAP_KEY,
+    TAKEN_BACK_KEY,
+    TERM_START_KEY,
+    UNDONE_KEY,
+)
 """The rows that decide about later times."""
 SETTING_MS: Final = 600_000
 """A machine sets its clock within this time after its start."""
@@ -100,6 +115,7 @@ class StampWriter:
         self.unix_ms = state.unix_ms
         self.doubts = state.doubts
         self._highest_ms = highest_ms(unwritten.engine, state)
+        self.clock_errors = unwritten.engine.get(CLOCK_ERRORS_KEY) or b""
         self._unwritten = unwritten
         self._written: int = state.revision
         self._last: int = state.revision
@@ -122,6 +138,9 @@ class StampWriter:
         unix_ms = time_of(entry)
         if entry.kind == _NOOP and version >= V0_4:  # it has no time, so the next one is the first of its term
             self._unwritten.changes[TERM_START_KEY] = b"1"
+            if self.clock_errors:  # this leader can have another clock, and no backup to tell of it
+                ended = [each._replace(last=each.last or self._written) for each in unpack_errors(self.clock_errors)]
+                self.record(ClockCheck(pack_errors(ended)))
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
             return
@@ -132,13 +151,28 @@ class StampWriter:
             self._take_back(min(starts), compacted)  # the clock that was believed then was the wrong one
             self._write_steps(UNDONE_KEY, [each for each in self._steps(UNDONE_KEY) if each.to_ms > unix_ms])
         elif back_ms <= 0 and is_sure:
-            if not self.doubts % 2 or unix_ms >= _floor_ms(self._unwritten.engine):
+            if not self.doubts % 2 or unix_ms >= _floor_ms(self._unwritten.engine) or self._is_confirmed(unix_ms):
                 self._go_on(unix_ms)
-        elif STEP_MS_MAX < back_ms <= ZONES_MS:
+        elif back_ms > STEP_MS_MAX and (back_ms <= ZONES_MS or (is_sure and self._is_confirmed(unix_ms))):
             self._take_back(unix_ms, compacted)
         elif not (back_ms > ZONES_MS and is_sure and self._undo_leap(unix_ms, compacted)) and not self.doubts % 2:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
+
+    def record(self, check: ClockCheck) -> None:
+        """Keep what the bucket has shown. The next sure times act on a confirmation."""
+        self.clock_errors = check.errors
+        self._unwritten.changes[CLOCK_ERRORS_KEY] = check.errors or None
+        if check.confirmed_ms and self.doubts % 2:
+            self._unwritten.changes[CONFIRMED_KEY] = check._replace(errors=b"").pack()
+
+    def _is_confirmed(self, unix_ms: int) -> bool:
+        """Return whether the bucket agrees with this clock, and has seen an error that explains all later times."""
+        if (packed := self._unwritten.engine.get(CONFIRMED_KEY)) is None:
+            return False
+        _, confirmed_ms, was_ahead_ms = ClockCheck.unpack(packed)
+        latest_ms = max(self.unix_ms, _floor_ms(self._unwritten.engine)) - was_ahead_ms
+        return latest_ms - STEP_MS_MAX <= confirmed_ms <= unix_ms + STEP_MS_MAX
 
     def _starts_before_jump(self, entry: Entry) -> list[int]:
         """If the entry tells of a jump, return the last time before each start of the last minutes."""
@@ -263,6 +297,7 @@ class StampWriter:
 
     def _end_doubt(self, doubt: Doubt, unix_ms: int) -> None:
         self._drop_doubts(doubt.first)
+        self._unwritten.changes[CONFIRMED_KEY] = None
         if doubt.first <= self._written or _floor_ms(self._unwritten.engine) & _GAP:
             first, after_ms = doubt.first, doubt.after_ms
             earlier = _doubt_from(self._unwritten.engine, self._written)
@@ -415,6 +450,22 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:
         return first, state.revision
     return first, low
+
+
+def contradiction(engine: Engine, state: StoreState, unix_ms: int, found: int) -> ClockError | None:
+    """Return an error by which the time can mean other revisions than `found`, with the first and last of them."""
+    for error in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b""):
+        first, last = max(error.after, 1), min(error.last or state.revision, state.revision)
+        if 0 < error.until_ms <= unix_ms:  # they were all made by then, whatever their times say
+            first, last = found, state.revision if found < last else found
+        elif error.ahead_ms and first <= found <= last:
+            other = last if error.ahead_ms > 0 else first
+            with suppress(ClientError):
+                other = min(max(revisions_at(engine, state, unix_ms + error.ahead_ms)[error.ahead_ms > 0], first), last)
+            first, last = min(found, other), max(found, other)
+        if first <= found <= last and first != last:
+            return error._replace(after=first, last=last)
+    return None
 
 
 def revisions_before(engine: Engine, state: StoreState, step_ms: int, count: int) -> list[int]:

@@ -165,6 +165,11 @@ class MvccStore(CommandHandlers):
         return self._stamps.highest_ms
 
     @property
+    def clock_errors(self) -> bytes:
+        """As `ClockCheck.errors`."""
+        return self._stamps.clock_errors
+
+    @property
     def doubts(self) -> int:
         """As `StoreState.doubts`."""
         return self._stamps.doubts

@@ -64,8 +64,7 @@ RESTORABLE = (
     ("lines", "expected"),
     [
         (f"{RESTORABLE(NOW)};actd_backup_lag_seconds 10", ""),
-        (f'{RESTORABLE(NOW)};actd_backup_clock_offset_seconds{{after="2",last="5"}} 30', ""),
-        (f'{RESTORABLE(NOW)};actd_backup_clock_offset_seconds{{after="2"}} 30', "backup_clock"),
+        (f"{RESTORABLE(NOW)};actd_backup_clock_offset_seconds 30", "backup_clock"),
         (f"{RESTORABLE(NOW)};actd_backup_lag_seconds 11", "backup_late"),
         ("actd_backup_lag_seconds 600", ""),  # the first copy
         ("actd_backup_lag_seconds 1801", "backup_late"),

@@ -3,11 +3,13 @@
 from typing import Final
 
 from actors.gateway.core.methods import STORE, Method, Route, linearizable
+from actors.gateway.core.router import Core
 from actors.gateway.services.server_stream import REQUEST_BYTES_MAX
-from protocol.commands import ReadKind
+from protocol.commands import CommandKind, ReadKind
 from protocol.documents.history import CHANGES, EXPIRING, REVISION_AT, ChangesRequest, Revisions, Time
 from protocol.documents.rpc import Document, Rpc, decode
 from protocol.errors import ClientError, ErrorCode, MalformedMessage
+from protocol.messages.raft_backup import RecordClocks
 
 
 def _method[D: Document](rpc: Rpc[D], request: type[Document], kind: ReadKind) -> Method:
@@ -28,3 +30,12 @@ METHODS: Final = (
     _method(CHANGES, ChangesRequest, ReadKind.CHANGES),
     _method(EXPIRING, Revisions, ReadKind.EXPIRING),
 )
+
+
+def register(core: Core) -> None:
+    """Propose what the backup has measured. It repeats that until the store has it, so a refusal needs no answer."""
+
+    def record(message: RecordClocks) -> None:
+        core.propose(CommandKind.CLOCK_CHECK, message.check, lambda _code, _body: None)
+
+    core.handlers.add(RecordClocks, record)

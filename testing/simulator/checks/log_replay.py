@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message as ProtoMessage
 
-from protocol.commands import Command, CommandKind, decode_batch
+from protocol.commands import CHECK_COMMANDS, Command, CommandKind, decode_batch
 from protocol.entries import Entry, EntryKind, decode_upkeep
 from protocol.errors import WIRE_ERRORS, ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import (
@@ -37,7 +37,6 @@ _REQUESTS: Final[dict[int, type[Any]]] = {
     CommandKind.LEASE_REVOKE: LeaseRevokeRequest,
     CommandKind.ALARM: AlarmRequest,
 }
-_COMPARISONS: Final = (CommandKind.HASH_CHECK, CommandKind.MEMBER_HASH)
 _APPLIED_ERRORS: Final = {
     ErrorCode.COMPACTED,
     ErrorCode.FUTURE_REVISION,
@@ -132,8 +131,8 @@ class Replay:
         """Apply one command of the entry at `index`."""
         kind, body = command
         if kind == CommandKind.AS_NODE:
-            # Commands of nodes compare hashes. They change nothing that a client can see.
-            assert body[0] in _COMPARISONS, f"unexpected command {body[0]} of a node"
+            # Commands of nodes compare hashes and clocks. They change nothing that a client can see.
+            assert body[0] in CHECK_COMMANDS, f"unexpected command {body[0]} of a node"
             return
         model = self.model
         request = _REQUESTS[kind].FromString(body)

@@ -15,7 +15,7 @@ from actors.runtime.actor import Actor
 from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target
 from backup.replay import Replay
-from backup.witnesses import is_hash_check
+from backup.witnesses import is_check
 from config.backup import BackupConfig
 from protocol.documents.status import BackupProgress
 from protocol.entries import has_doubtful_time, time_of
@@ -148,7 +148,7 @@ class BackupRun:
         while True:
             # The hash checks at the end of the log wait for the next write, and each copied store causes one.
             last = needed = world.logs.committed.last
-            while is_hash_check(world.logs.committed.entries[needed]):
+            while is_check(world.logs.committed.entries[needed]):
                 needed -= 1
             has_all = any(index in self.bucket.restorable() for index in range(needed, last + 1))
             if has_all and world.now_us - self.bucket.changed_us > quiet_us:

@@ -48,7 +48,7 @@ class World(Recorder):
     """An archive in memory, which begins with a copy of a store with one key."""
 
     def __init__(self, *recipients: str) -> None:
-        self.bucket, disk = MemoryBucket(lambda: self.unix_ms), SimDisk(random.Random(1))
+        self.bucket, disk = MemoryBucket(lambda: self.unix_ms or 0), SimDisk(random.Random(1))
         super().__init__(Archive(self.bucket, recipients), disk, partial(SimEngine, disk))
         self.seconds(1)
         self.copy()

@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import time
 from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from unittest.mock import AsyncMock, Mock, patch
@@ -11,7 +10,7 @@ import pytest
 from test_archive import World
 from test_deposed_leader import Leader
 
-from actd.clocks import check_measured_clocks
+from actd.clocks import await_measurement
 from actd.errors import DoubtfulTime
 from actors.backup.clock import Clock
 from actors.backup.tasks import Tasks
@@ -20,9 +19,9 @@ from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, History, Target
 from backup.clocks import clock_warning, measurements, misleading, unmeasured
 from backup.reading import check_clock
-from commands.backup import _check_own_clock
-from protocol.documents.gauges import from_gauges, to_gauges
-from protocol.documents.status import BackupProgress, ClockError
+from commands.backup import fixed_moment
+from protocol.clocks import unpack_errors
+from protocol.documents.status import BackupProgress
 from protocol.entries import EntryKind
 from protocol.errors import ConfigError
 from testing.simulator.storage.recorder import GENERATION, START_MS
@@ -62,15 +61,17 @@ def test_leader_notes_its_clock_and_leaves_no_probe(ahead_s: int) -> None:
     assert not [name for name in leader.bucket if "/probe/" in name]
 
 
-def test_drift_is_noted_at_the_next_write_and_a_steady_clock_only_once() -> None:
+def test_step_is_noted_drift_at_the_next_write_and_a_steady_clock_only_once() -> None:
     leader = Timed(0)
     leader.wait(2000)
     leader.write()
     assert leader.wait(62_000) == [0]
     leader.ahead_ms = -30_000
-    assert leader.wait(62_000) == [0], "an idle cluster sends nothing"
+    assert leader.wait(62_000) == [0, -30], "also in an idle cluster"
+    leader.bucket.unix_ms = lambda: START_MS + leader._now + 5000
+    assert leader.wait(62_000) == [0, -30], "but it sends nothing without a step"
     leader.write()
-    assert leader.wait(3000) == [0, -30]
+    assert sorted(leader.wait(3000)) == [-35, -30, 0]
 
 
 @pytest.mark.parametrize("pause_s", [20, -20])
@@ -81,10 +82,10 @@ def test_error_that_a_step_ends_between_two_measurements_is_noted(pause_s: int) 
     leader.bucket.unix_ms = lambda: START_MS + leader._now + 1000 * pause_s
     leader.write()
     leader.ahead_ms = 1000 * pause_s
-    revisions = [str(leader.store.point.revision - back) for back in (1, 0)]
+    revisions = [leader.store.point.revision - back for back in (1, 0)]
     for wait_ms, noted, ahead_s in ((2000, [0], 0), (62_000, [0, -pause_s, 0], -pause_s)):
         assert sorted(leader.wait(wait_ms)) == sorted(noted)
-        stretches = [(each.after, each.last, round(each.ahead_s)) for each in leader._actor._clock.errors]
+        stretches = [(*each[:2], round(each.ahead_ms / 1000)) for each in unpack_errors(leader._actor._clock._wanted)]
         assert (*revisions, ahead_s) in stretches
     leader.write()
     assert len(leader.wait(62_000)) == 3
@@ -209,23 +210,14 @@ def test_leader_vouches_only_for_the_writes_just_before_it(way: str, later_s: in
         clock.start(History(GENERATION, []) if way == "generation" else unnoted, world.point, bool)
     else:
         clock.start(history, since, bool)
-        read = Mock(unix_ms=None, is_cut=way == "cut")
+        read = Mock(unix_ms=None, is_cut=way == "cut", clock_errors=b"")
         clock.on_read(read, world.entries[-1:] * (way == "log"), world.point, 0)
     for step in clock._note_unmeasured(GENERATION, began_ms, 0):
         step()
-    assert [int(each.until_ms) for each in clock.errors if each.last] == [began_ms] * is_noted
+    assert [each.until_ms for each in clock._errors] == [began_ms] * (is_noted and way in ("log", "cut"))
     for unix_ms, is_unsure in ((began_ms - 1, is_noted), (began_ms, False)):
         assert bool(misleading(world.history(), unix_ms, world.point, world.point)) == is_unsure
     assert bool(misleading(world.history(), began_ms, since, since)) == is_noted, "it was made, but has a later time"
-
-
-@pytest.mark.parametrize(("found", "is_refused"), [(2, True), (3, False)])
-def test_history_refuses_a_time_before_a_write_that_was_made_by_then(found: int, *, is_refused: bool) -> None:
-    backup = BackupProgress(generation=1, clock_errors=(ClockError(after="2", last="3", until_ms="1", ahead_s=0),))
-    client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=backup)))
-    client.revision_at.return_value, client.status.return_value = found, Mock(revision=9)
-    with pytest.raises(DoubtfulTime, match="from 2 to 9") if is_refused else nullcontext():
-        asyncio.run(check_measured_clocks(client, datetime.now(UTC), is_for_writing=True))
 
 
 @pytest.mark.parametrize(("behind_s", "is_named"), [(0, True), (30, True), (3600, False)])
@@ -246,13 +238,6 @@ def test_term_without_a_measurement_is_one_stretch() -> None:
     assert [(each.since, each.at) for each in unmeasured(world.history())] == [(since, world.point)]
 
 
-@pytest.mark.parametrize("is_for_writing", [False, True])
-def test_undo_is_refused_while_no_leader_tells_what_was_measured(*, is_for_writing: bool) -> None:
-    client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=BackupProgress())))
-    with patch("actd.clocks.MEASURING_S", 0), pytest.raises(DoubtfulTime) if is_for_writing else nullcontext():
-        asyncio.run(check_measured_clocks(client, datetime.now(UTC), is_for_writing=is_for_writing))
-
-
 def test_measurements_stay_as_long_as_their_moments() -> None:
     world = World()
     for ahead_s in range(6):
@@ -263,31 +248,17 @@ def test_measurements_stay_as_long_as_their_moments() -> None:
     assert [each.ahead_ms for each in measurements(world.history())] == [2000, 3000, 4000, 5000]
 
 
-@pytest.mark.parametrize(("ahead_s", "at_s"), list(itertools.product((0, 30, -30), (50, 110, 150, 190, 450))))
-def test_history_refuses_what_an_earlier_leader_has_measured(ahead_s: int, at_s: int) -> None:
-    """Each 100 s of the cluster's clock have a revision. That was wrong from revision 3 to 4."""
-    leader = Timed(0)
-    since = leader.store.point._replace(revision=2)
-    leader.store.measure(1000 * ahead_s, since)
-    leader.store.seconds(1)
-    leader.read = leader.read.model_copy(update={"applied": leader.store.point.index})
-    leader.wait(2000)
-    progress = BackupProgress.model_validate(leader._actor._report().progress)
-    state = Mock(backup=from_gauges(BackupProgress, to_gauges(progress)), time=None)
-    client = AsyncMock(member_status=AsyncMock(return_value=state))
-    client.revision_at.side_effect = lambda at: 2 + int(at.timestamp()) // 100
-    with pytest.raises(DoubtfulTime) if (ahead_s, at_s) in ((30, 190), (-30, 110)) else nullcontext():
-        asyncio.run(check_measured_clocks(client, datetime.fromtimestamp(at_s, UTC), is_for_writing=False))
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_undo_is_refused_until_the_log_has_a_measurement(*, is_recorded: bool) -> None:
+    backup = BackupProgress(generation=1, is_clock_recorded=is_recorded)
+    client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=backup)))
+    with patch("actd.clocks.MEASURING_S", 0), nullcontext() if is_recorded else pytest.raises(DoubtfulTime):
+        asyncio.run(await_measurement(client, datetime.now(UTC)))
 
 
-@pytest.mark.parametrize(
-    ("to", "behind_s", "is_refused"), [("1m ago", 90, True), ("1m ago", 0, False), ("2026-06-01T00:00Z", 90, False)]
-)
-def test_restore_counts_back_from_no_clock_that_is_behind_the_uploads(
-    to: str, behind_s: int, *, is_refused: bool
-) -> None:
-    world = World()
-    world.bucket.unix_ms = lambda: time.time_ns() // 1_000_000 + 1000 * behind_s
-    world.seconds(1)
-    with pytest.raises(ConfigError, match="behind the bucket's") if is_refused else nullcontext():
-        _check_own_clock(world.archive.catalog(), to)
+@pytest.mark.parametrize("to", ["1m ago", "now", "14:05"])
+def test_restore_believes_no_clock_of_its_own_machine(to: str) -> None:
+    with pytest.raises(ConfigError, match="give a date and a time") as refusal:
+        fixed_moment(to)
+    assert isinstance(fixed_moment(str(refusal.value).split('"')[1]), datetime)
+    assert fixed_moment("42") == 42

@@ -42,7 +42,16 @@ def test_format_and_numbers_of_kinds_are_unchanged() -> None:
     numbers |= {"USER_DELETE": 25, "USER_CHANGE_PASSWORD": 26, "USER_GRANT_ROLE": 27, "USER_REVOKE_ROLE": 28}
     numbers |= {"ROLE_ADD": 29, "ROLE_DELETE": 30, "ROLE_GRANT_PERMISSION": 31, "ROLE_REVOKE_PERMISSION": 32}
     numbers |= {"ASSIGN_HASHED_TOKEN": 33}
-    numbers |= {"ALARM": 40, "AS_NODE": 41, "HASH_CHECK": 42, "MEMBER_HASH": 43, "DOWNGRADE": 44, "FEED": 45, "V2": 50}
+    numbers |= {
+        "ALARM": 40,
+        "AS_NODE": 41,
+        "HASH_CHECK": 42,
+        "MEMBER_HASH": 43,
+        "DOWNGRADE": 44,
+        "FEED": 45,
+        "CLOCK_CHECK": 46,
+        "V2": 50,
+    }
     assert {kind.name: int(kind) for kind in CommandKind} == numbers
 
 

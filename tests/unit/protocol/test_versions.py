@@ -3,6 +3,7 @@
 import pytest
 
 from protocol import commands, entries, v2
+from protocol.clocks import CLOCK_CHECK_FORMAT_VERSION
 from protocol.message import REGISTRY
 from protocol.messages import peer
 from protocol.messages.membership import ChangeKind
@@ -29,6 +30,7 @@ FORMATS = {
     "entry-time": entries.TIME_FORMAT_VERSION,
     "upkeep": entries.UPKEEP_FORMAT_VERSION,
     "hash-check": entries.HASH_CHECK_FORMAT_VERSION,
+    "clock-check": CLOCK_CHECK_FORMAT_VERSION,
     "store-origin": records.ORIGIN_FORMAT,
     "v2-command": v2.DIRECTORY_FORMAT_VERSION,
     "configuration": CONFIGURATION_FORMAT_VERSION,

@@ -1,0 +1,274 @@
+"""A backup actor, its bucket and a store together: what the bucket shows of the clock reaches the history."""
+
+import random
+from contextlib import suppress
+from functools import partial
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from test_archive import HOUR_MS, World
+
+from actd.calls import _read_revision
+from actd.errors import DoubtfulTime
+from actors.backup.actor import BackupActor
+from actors.raft.probes import SETTLE_MS
+from actors.runtime.actor import Source
+from actors.runtime.effects import RunInBackground, Send
+from backup.archive import Archive
+from backup.catalog import NOWHERE, ArchiveError, Target
+from backup.names import Measurement, Point
+from backup.reading import check_clock
+from config.backup import BackupConfig
+from protocol.clocks import CLOCK_ERRORS_MAX, ClockCheck, ClockError, pack_errors, unpack_errors
+from protocol.commands import EMPTY_BATCH, CommandKind, Origin, encode_batch
+from protocol.documents.history import Time
+from protocol.documents.rpc import encode
+from protocol.entries import EntryKind, with_time
+from protocol.errors import Corruption
+from protocol.message import Message
+from protocol.messages.raft_backup import LogRead, ReadLog, RecordClocks
+from raft.configuration import Configuration
+from storage.etcd.requests import as_node
+from storage.mvcc.reads import _revision_at
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.recorder import GENERATION
+from testing.simulator.storage.store_driver import MEMBER
+
+TURN_MS = 100
+YEAR_MS = 365 * 24 * HOUR_MS
+
+
+class Node:
+    """An only member, with a script in the place of raft and the gateway. It writes a key each five seconds."""
+
+    def __init__(self, *, shares_clock: bool = False) -> None:
+        """If it `shares_clock`, the bucket is a folder on its own machine."""
+        self.world = world = World()
+        self.true_ms, self.error_ms, world.unix_ms = world.unix_ms, 0, None
+        world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+        world.bucket.unix_ms = lambda: self.true_ms + self.error_ms * shares_clock
+        world.measure(0)
+        self.made_ms: dict[int, int] = {}
+        self._now = self._settled_at = 0
+
+    def boot(self, error_ms: int, *, has_backup: bool = True) -> None:
+        world = self.world
+        self.true_ms, self.error_ms, self._settled_at = self.true_ms + 20_000, error_ms, 0
+        world.term, world.unix_ms = world.term + 1, None
+        world.apply(EntryKind.NOOP, b"")
+        config, arguments = BackupConfig(url="s3://scripted"), {"name": "backup-1", "term": world.term}
+        parts = Archive(world.bucket), world.disk, partial(SimEngine, world.disk)
+        self.actor = BackupActor(GENERATION.cluster, MEMBER, config, *parts, arguments)
+        self._mailbox: list[Message] = []
+        if has_backup:
+            self.actor.start(self._now)
+
+    def pause(self, duration_ms: int) -> None:
+        self.true_ms, self.error_ms = self.true_ms + duration_ms, self.error_ms - duration_ms
+
+    def step(self, error_ms: int) -> None:
+        self.error_ms, self._settled_at, self.world.unix_ms = error_ms, self._now + SETTLE_MS, None
+        self.world.apply(EntryKind.COMMANDS, with_time(EMPTY_BATCH, self.true_ms + error_ms, has_jumped=True))
+
+    def run(self, seconds: int, *, writes: bool = True) -> list[int]:
+        """Return the new revisions."""
+        world, revisions = self.world, []
+        for turn in range(seconds * 1000 // TURN_MS):
+            self._now, self.true_ms = self._now + TURN_MS, self.true_ms + TURN_MS
+            world.unix_ms, world.is_doubtful = self.true_ms + self.error_ms, self._now < self._settled_at
+            if writes and turn % 50 == 20:
+                revisions.append(world.put(b"key").response.header.revision)
+                self.made_ms[revisions[-1]] = self.true_ms
+            received, self._mailbox = self._mailbox, []
+            for message in received:
+                self.actor.handle(message, Source("raft"), self._now)
+            for effect in self.actor.wake(self._now) + self.actor.end_turn(self._now):
+                if isinstance(effect, RunInBackground):
+                    self._mailbox.append(effect.job())
+                elif isinstance(effect, Send):
+                    self._answer(effect.message)
+        return revisions
+
+    def _answer(self, message: Message) -> None:
+        world = self.world
+        if isinstance(message, RecordClocks):
+            world.batch_number += 1
+            command = as_node(CommandKind.CLOCK_CHECK, message.check)
+            world.apply(EntryKind.COMMANDS, encode_batch(Origin(MEMBER, 1, world.batch_number), command))
+        elif isinstance(message, ReadLog):
+            entries = () if message.after == NOWHERE else tuple(world.entries[message.after[0] :])
+            read = LogRead(
+                entries=entries,
+                end=world.point if entries else None,
+                applied=world.point.index,
+                commit=world.point.index,
+                generation=GENERATION.began_ms,
+                voters=(MEMBER,),
+                unix_ms=world.unix_ms,
+                is_sure=not world.is_doubtful,
+                clock_errors=world.store.clock_errors,
+            )
+            self._mailbox.append(read)
+
+    def in_history(self, revision: int) -> int | None:
+        """Return what a client gets for a true time between this revision and the next; None if that is refused."""
+        with suppress(DoubtfulTime):
+            return _read_revision(encode(_revision_at(self.world.store, Time(unix_ms=self.made_ms[revision] + 2500))))
+        return None
+
+    def in_backup(self, revision: int) -> int | None:
+        replay, target = self.world.replay(), Target(unix_ms=self.made_ms[revision] + 2500)
+        with suppress(ArchiveError):
+            found = replay.point_at(GENERATION, target)
+            check_clock(replay, self.world.history(), target, found, is_for_keys=True)
+            return found.revision
+        return None
+
+    def exact(self, revisions: list[int]) -> list[int]:
+        """Return those that both find. Neither may give another."""
+        answers = {each: (self.in_history(each), self.in_backup(each)) for each in revisions}
+        assert all({each, None}.issuperset(found) for each, found in answers.items()), answers
+        return [each for each, found in answers.items() if None not in found]
+
+
+def test_right_clock_adds_no_entry() -> None:
+    node = Node()
+    node.boot(0)
+    before = node.world.point.index
+    revisions = node.run(70)
+    assert node.world.point.index == before + len(revisions)
+    assert node.exact(revisions) == revisions[:-1]
+    assert node.actor._clock.is_recorded
+
+
+@pytest.mark.parametrize("error_s", [-12, 12])
+def test_history_knows_a_wrong_clock_also_after_a_start_without_the_bucket(error_s: int) -> None:
+    node = Node()
+    node.boot(0)
+    before = node.run(20)
+    node.boot(1000 * error_s)
+    wrong = node.run(30)
+    assert (node.exact(wrong[:-1]), round(node.actor._clock.ahead_s)) == ([], error_s)
+    with pytest.raises(DoubtfulTime, match=f"clock was 12 ?s {'behind' if error_s < 0 else 'ahead of'}"):
+        _read_revision(encode(_revision_at(node.world.store, Time(unix_ms=node.made_ms[wrong[2]]))))
+    node.world.restart()
+    node.boot(0, has_backup=False)
+    after = node.run(20)
+    assert [node.in_history(each) for each in (before[1], wrong[2], after[1])] == [before[1], None, after[1]]
+
+
+@pytest.mark.parametrize("error_ms", [2 * HOUR_MS, YEAR_MS])
+@pytest.mark.parametrize("way", ["boot", "step"])
+@pytest.mark.parametrize("writes", [True, False], ids=["busy", "idle"])
+def test_times_are_right_soon_after_the_clock_is(error_ms: int, way: str, *, writes: bool) -> None:
+    node = Node()
+    node.boot(0)
+    early = node.run(10)
+    for error in (error_ms, 0):
+        getattr(node, way)(error)
+        early += node.run(130, writes=writes)
+    assert not node.world.point.is_doubtful
+    late = node.run(15)
+    assert node.exact(early[::4] + late)[-2:] == late[:2]
+
+
+def test_times_are_right_soon_in_a_cluster_that_was_founded_with_a_wrong_clock() -> None:
+    node = Node()
+    node.true_ms -= YEAR_MS
+    node.world.bucket.stored_ms = dict.fromkeys(node.world.bucket, node.true_ms)
+    node.boot(YEAR_MS)
+    node.run(10)
+    node.boot(0)
+    node.run(10)
+    late = node.run(15)
+    assert [node.in_history(each) for each in late] == late
+
+
+@pytest.mark.parametrize("way", ["boot", "step"])
+@pytest.mark.parametrize("shares_clock", [False, True], ids=["bucket", "own folder"])
+def test_clock_that_goes_back_by_mistake_is_not_believed(way: str, *, shares_clock: bool) -> None:
+    """An error of last week explains nothing."""
+    node = Node(shares_clock=shares_clock)
+    for error_ms in (2 * HOUR_MS, 0):
+        node.boot(error_ms * (not shares_clock))
+        node.run(20)
+    getattr(node, way)(-HOUR_MS)
+    node.run(130)
+    assert node.world.point.is_doubtful
+
+
+@pytest.mark.parametrize("end", ["boot", "loss"])
+def test_pause_just_before_the_end_of_a_term_gives_no_wrong_moment(end: str) -> None:
+    node = Node()
+    node.boot(0)
+    before = node.run(20)
+    node.pause(8000)
+    paused = node.run(20)
+    if end == "boot":
+        node.boot(0)
+        after = node.run(15)
+        assert node.exact(before[:2] + paused + after)[-2:] == after[:2]
+    assert [node.in_backup(each) for each in (before[1], paused[1])] == [before[1], None]
+
+
+@pytest.mark.parametrize(("made_s", "is_refused"), [(1, True), (60, False)])
+def test_history_refuses_a_time_before_a_write_that_was_made_by_then(made_s: int, *, is_refused: bool) -> None:
+    node = Node()
+    node.boot(0, has_backup=False)
+    revisions = node.run(20)
+    error = ClockError(revisions[2], revisions[3], 0, node.made_ms[revisions[1]] + 1000 * made_s)
+    node._answer(RecordClocks(check=ClockCheck(pack_errors([error])).pack()))
+    assert (node.in_history(revisions[1]) is None, node.in_history(revisions[2])) == (is_refused, None)
+
+
+def test_added_note_spoils_no_time_of_later_revisions() -> None:
+    node = Node()
+    node.world.archive.write_measurement(GENERATION, Measurement(node.world.point, Point(99, 1, 10**17, 1), None))
+    node.boot(0)
+    revisions = node.run(20)
+    assert [node.in_history(each) for each in revisions] == revisions
+
+
+def test_backup_that_was_copied_is_not_taken_for_late() -> None:
+    node = Node()
+    node.boot(0)
+    revisions = node.run(20)
+    bucket = node.world.bucket
+    bucket.stored_ms = {name: node.true_ms + HOUR_MS + 1000 * number for number, name in enumerate(sorted(bucket))}
+    assert node.exact(revisions) == revisions[:-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_time_is_exact_or_refused_after_any_accidents(seed: int) -> None:
+    rng, node = random.Random(seed), Node()
+    node.boot(0)
+    revisions = node.run(10)
+    for _ in range(4):
+        way = rng.choice(("boot", "step", "pause"))
+        error_ms = rng.choice((15_000, HOUR_MS) if way == "pause" else (0, 15_000, -15_000, HOUR_MS, -HOUR_MS, YEAR_MS))
+        getattr(node, way)(error_ms)
+        revisions += node.run(rng.choice((10, 40, 130)))
+    node.boot(0)
+    node.run(10)
+    node.exact(rng.sample(revisions, min(len(revisions), 20)))
+
+
+@given(
+    st.lists(
+        st.builds(ClockError, st.integers(0, 99), st.integers(1, 200), st.integers(-9, 9), st.just(0)), max_size=300
+    )
+)
+def test_many_errors_are_merged_once_and_none_is_forgotten(errors: list[ClockError]) -> None:
+    """The leader adds its own to those of the store again and again, and must come to rest."""
+    errors += [ClockError(1, last, 5) for last in range(100, 100 + CLOCK_ERRORS_MAX)]
+    kept = unpack_errors(ClockCheck.unpack(ClockCheck(pack_errors(errors)).pack()).errors)
+    assert unpack_errors(pack_errors([*kept, *errors])) == kept
+    assert all(each in kept or (kept[0].after <= each.after and each.last <= kept[0].last) for each in errors)
+
+
+@pytest.mark.parametrize("body", [b"", b"\x02" + bytes(16), ClockCheck(b"x").pack(), ClockCheck(bytes(3232)).pack()])
+def test_malformed_check_is_refused(body: bytes) -> None:
+    with pytest.raises(Corruption):
+        ClockCheck.unpack(body)
