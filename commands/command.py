@@ -7,7 +7,7 @@ import tempfile
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Any, Final
 
 import typer
@@ -48,6 +48,7 @@ def describe(error: Exception) -> str:
 
 def _refuse_lost_values(parameters: Sequence[Any], arguments: list[str]) -> None:
     """An empty value, as from a variable that is not set, would mean the default, and of two only the last counts."""
+    arguments = list(takewhile("--".__ne__, arguments))  # the rest are a node's flags, which can have the same names
     options = [each for each in parameters if not (each.multiple or getattr(each, "is_flag", True))]
     empty = [name for name, value in pairwise(arguments) if not value]
     for name in (*empty, *(each[:-1] for each in arguments if each.endswith("="))):

@@ -27,6 +27,7 @@ from actors.tls.trust import cas_of, is_still_trusted, trusted_part
 from actors.tls.x509 import issue, time_with_life_left
 from commands import init, join, start, user
 from commands.command import Command
+from commands.migrate import __main__ as migrate
 from commands.node import directory_of, erase_keys, keeper_of
 from commands.pki import console
 from commands.pki.authorities import AUTHORITIES_MAX, AUTHORITY_BYTES_MAX, SIDES, Authorities, Authority, Caller, Side
@@ -288,6 +289,7 @@ def test_member_list_is_written_without_other_changes_to_the_configuration(tmp_p
         (init.app, ["--host=127.0.0.1", "--restore="], "--restore: is empty"),
         (init.app, ["--host=127.0.0.1", "--backup-recipients", ""], "--backup-recipients: is empty"),
         (init.app, ["--host=127.0.0.1", "--backup-recipients=a", "--backup-recipients", "b"], "is given twice"),
+        (migrate.app, ["start", "a", "--backup-url=b", "--", "--backup-url="], "flag provided but not defined"),
         (join.app, ["127.0.0.1", "TOKEN"], "not a whole token"),
         (start.app, [], "has no node"),
         (user.app, ["root", "--prefix=/a"], "other than root"),
