@@ -487,6 +487,11 @@ class History:
         is_cut = not all(any(first.index <= at <= last.index for first, last in self.spans) for at in ends)
         return is_cut or (bool(noted.starts) and any(noted.starts[0] < at <= noted.copied for at in starts))
 
+    def is_hole(self, after: int, written: int) -> bool:
+        """Return whether a log file is missing between two indexes, although no leader has noted that it lacked it."""
+        following = min([log.first for log in self.logs if log.last.index > after], default=0)
+        return after + 1 < following <= written and all(cut.number <= after for cut in self.notes("cut"))
+
     def check_about(self, remedy: str) -> None:
         """Raise `ArchiveError` if there is `unread_about`."""
         if self.unread_about:

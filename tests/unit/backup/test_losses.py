@@ -50,6 +50,19 @@ def test_loss_of_any_files_before_the_last_copy_is_noticed_once(*, is_time_sure:
         assert not look(world, later)[0]
 
 
+@pytest.mark.parametrize("was_cut", [False, True])
+def test_log_file_that_vanishes_between_two_leaders_is_noticed_once(*, was_cut: bool) -> None:
+    world = World()
+    _, noted = look(world, About(keep_ms=HOUR_MS))
+    _, missing, _ = world.seconds(3)
+    world.bucket.delete(missing.name)
+    if was_cut:
+        world.archive.write_note(world.generation, "cut", missing.last.index)
+    world.copy()
+    is_lossy, later = look(world, noted)
+    assert (is_lossy, look(world, later)[0]) == (not was_cut, False)
+
+
 @pytest.mark.parametrize("keep_s", range(10))
 def test_what_the_retention_deletes_is_no_loss(keep_s: int) -> None:
     world = world_with_gaps()
