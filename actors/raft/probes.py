@@ -17,11 +17,11 @@ from collections.abc import Callable
 from typing import Final
 
 from actors.raft.backup import BackupFeed
+from actors.raft.claims import Claims
 from actors.raft.effects import ActorEffects
 from actors.raft.handover import Handover
 from actors.raft.outages import Outages
 from actors.raft.twins import Twin
-from actors.runtime.effects import Log
 from protocol.commands import EMPTY_BATCH
 from protocol.documents.status import Link
 from protocol.entries import LOG_START, STEP_MS_MAX, ZONES_MS, LogPosition
@@ -49,7 +49,6 @@ class _Link:
         self.fitness = peer.Fitness()
         self.durable = LOG_START
         """An entry that the other member has had."""
-        self.committed = LOG_START
         self.samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         """Round trips, each with how far the other clock was ahead, in milliseconds."""
         self.origins: deque[int] = deque(maxlen=SAMPLES)
@@ -80,7 +79,7 @@ class PeerProbes:
         self.on_marks: Callable[[Raft, MemberId, bool], None] = lambda _core, _member, _has_marks: None
         """Gets what each reply says of its sender's directory."""
         self.has_marks: bool | None = None
-        self._has_had_leader = False
+        self.claims = Claims(actor)
         self._links: dict[MemberId, _Link] = {}
         self._told: set[MemberId] = set()
         """Those to whom this process has named an entry. What others know of is from before its start."""
@@ -254,7 +253,7 @@ class PeerProbes:
                 link.samples.clear()
                 link.fitness = peer.Fitness(url=link.fitness.url, recipients=link.fitness.recipients)
                 link.origins.clear()
-        self._heed_commits(core, now)
+        self.claims.update(core, now)
         self._actor.metrics.status.links = tuple(link.status(member, now) for member, link in self._links.items())
 
     def on_probe(self, core: Raft, sender: MemberId, message: peer.Ping | peer.PingReply, now: Millis) -> None:
@@ -275,8 +274,8 @@ class PeerProbes:
                 link.fitness = message.fitness
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
             if isinstance(message, peer.DurablePingReply) and self._twin.has_asked(message):
-                link.committed, link.shares_leader = message.committed, message.has_leader and message.shares_leader
-                self._heed_commits(core, now)
+                link.shares_leader = message.has_leader and message.shares_leader
+                self.claims.on_commit(core, sender, message.committed, now)
                 if message.has_marks is not None:
                     self.on_marks(core, sender, message.has_marks)
             self._backup.on_fitness(core, self._of_voters(core), now)  # before a new leader's first upload
@@ -289,23 +288,8 @@ class PeerProbes:
         position = LogPosition(reply.durable.term, min(reply.durable.index, core.commit))
         if core.log.holds(position):  # a copy in a drill has terms of its own
             link.durable = max(link.durable, position)
-        if sender not in self._told and reply.asker > max(core.last_at_start, core.elections.lost):
-            core.elections.lost = reply.asker
-            if not core.is_rolled_back:
-                fields: dict[str, object] = {"had": reply.asker.index, "has": core.last_at_start.index}
-                self._actor.emit(Log("error", "directory_rolled_back", fields))
-            self._actor.metrics.status.is_rolled_back = core.is_rolled_back = True
-
-    def _heed_commits(self, core: Raft, now: Millis) -> None:
-        """Keep older directories from electing a leader beside a voter that knows better, for as long as it answers.
-
-        That is one voice, so it does not count against a member that has had a leader, or its own commits.
-        """
-        self._has_had_leader |= core.leader != NO_MEMBER or core.elections.last_leader_message_at is not None
-        voters = () if self._has_had_leader else core.configuration.voters
-        links = [link for member, link in self._links.items() if member in voters]
-        named = [link.committed for link in links if now - link.replied_at <= SAMPLES * PING_INTERVAL_MS]
-        core.elections.committed = max([LOG_START, *[each for each in named if each.index > core.commit]])
+        if sender not in self._told:
+            self.claims.on_had(core, sender, reply.asker)
 
     def _reply(self, core: Raft, sender: MemberId, ping: peer.Ping, now: Millis) -> peer.PingReply:
         link = self._links.get(sender)

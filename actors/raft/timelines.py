@@ -412,6 +412,7 @@ class Timelines:
         is_age_known = timeline.origin == Origin.FOUNDING and age_ms > -OLDER_BY_MS
         report = peer.TimelineReport(
             cluster=identity.cluster,
+            member=core.member,
             name=identity.name,
             peer_urls=urls,
             timeline=reported,
@@ -527,20 +528,21 @@ class Timelines:
 
     def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
-        self._note_diverged(core, report.peer_urls)
+        self._note_diverged(core, report.member, report.peer_urls)
         if report.ticket and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
 
     def on_contradicted(self, core: Raft, leader: MemberId) -> None:
         """As `on_diverged`, for a leader without our commits. Reports cannot show that after a cut, nor at 0.3."""
-        if record := core.configuration.members.get(leader):
-            self._note_diverged(core, record.peer_urls)
+        record = core.configuration.members.get(leader)
+        self._note_diverged(core, leader, record.peer_urls if record else ())
 
-    def _note_diverged(self, core: Raft, urls: tuple[str, ...]) -> None:
+    def _note_diverged(self, core: Raft, sender: MemberId, urls: tuple[str, ...]) -> None:
         self._diverged_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         there = [member for member, each in core.configuration.members.items() if set(each.peer_urls) & set(urls)]
         if not any(self._probes.shares_leader(member, core.now) for member in there):  # a drill claims its URLs too
             self._remember(after_sight(self.memory, core.configuration, self.own, urls))
+            self._probes.claims.on_other_history(core, sender)
 
     def _on_marks(self, core: Raft, member: MemberId, has_marks: bool) -> None:
         self._remember(after_ping(self.memory, core.configuration, member, has_marks=has_marks))

@@ -13,7 +13,7 @@ from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
 from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Lineage, Timeline, TimelineId
-from protocol.types import COUNT_MAX, NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
+from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
 
 
@@ -474,6 +474,7 @@ class TimelineReport(Message):
     """The sender's commit index, and the time of the last entry up to there that has one; or 0."""
     voter_changes: Count = 0
     """As in its committed configuration. Unlike an entry, that can still be compared after the logs are cut."""
+    member: MemberId = NO_MEMBER
 
     def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
         """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.
