@@ -1,8 +1,9 @@
 """This member's timeline, and its rivals: other timelines with its cluster id, or at one of its addresses.
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
-either may not know the other's ids. A member calls only the addresses in its member table, or in the one before its
-timeline, and answers a call on its connection. A healthy cluster sends none. `actors.raft.verdict` decides the rest.
+either may not know the other's ids. A member calls only the addresses in its member table, in the one before its
+timeline, or of a member that keeps it from an election. It answers a call on its connection. A healthy cluster
+sends none. `actors.raft.verdict` decides the rest.
 
 Anybody can send a report, so what it claims counts only with a proof: a hash of a secret together with the sender's
 timeline and URLs. One secret is the id of this data directory, which only members and their copies know. The other is a
@@ -19,7 +20,7 @@ from actors.raft.arrival import Arrival, Call, arrival_of
 from actors.raft.echo import Echo
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
-from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
+from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, ANNOUNCED_URLS_MAX, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
@@ -56,7 +57,7 @@ from protocol.timeline import (
     may_be_same,
     timeline_text,
 )
-from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, MemberId, Millis
+from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, MemberId, Millis, Term
 from protocol.urls import connect_urls, parse_peer_urls, parse_url
 from protocol.versions import V0_4
 from raft import membership
@@ -419,6 +420,7 @@ class Timelines:
             lineage=lineage,
             last=core.log.last,
             committed=(core.commit, core.log.time_at(core.commit)),
+            commit_term=core.log.term_at(core.commit) or Term(0),
             voter_changes=configuration.voter_changes,
             has_leader=_has_leader(core),
             age_ms=max(0, age_ms) if is_age_known else COUNT_MAX,
@@ -531,6 +533,13 @@ class Timelines:
         self._note_diverged(core, report.member, report.peer_urls)
         if report.ticket and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
+
+    def on_witness(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
+        """Note a proven report of this timeline. If it holds up elections, ask whether its log contradicts this one."""
+        if self._probes.claims.on_report(core, report, now) and self._can_report(core):
+            question = codec.encode(self._report(core).model_copy(update={"ticket": OPEN_TICKET}))
+            for url in connect_urls(report.peer_urls[:ANNOUNCED_URLS_MAX]):
+                self._actor.emit(SendToUrl(url, question))
 
     def on_contradicted(self, core: Raft, leader: MemberId) -> None:
         """As `on_diverged`, for a leader without our commits. Reports cannot show that after a cut, nor at 0.3."""
