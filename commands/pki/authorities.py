@@ -68,6 +68,8 @@ class Authority(BaseModel):
     """Its predecessor's certificate for it; empty for the first one."""
     predecessors_end_s: float | None
     """The Unix time from which older authorities are not trusted; None until all members have this one."""
+    made_s: float = 0
+    """The Unix time, before any grace has begun. Its certificate has no dates that would tell."""
 
     @classmethod
     def make(cls, side: Side, predecessor: Authority | None = None) -> Self:
@@ -80,6 +82,7 @@ class Authority(BaseModel):
             key=pair.key_pem,
             cross_certificate=cross,
             predecessors_end_s=None if predecessor else 0,
+            made_s=time.time(),
         )
 
     @property

@@ -208,12 +208,17 @@ class Keeper:
             commit_ended(client, read_ended(self._node.data))
 
     def _end_graces(self) -> None:
-        """Once the members' clocks say that a grace is over, this one has no say. Alone it makes nothing final."""
-        authorities = self._node.authorities()
-        if authorities.graces_until(sys.float_info.max) and len(ahead_s := self._clock.others_ahead_s()) > 1:
-            for each in authorities.graces_until(time.time() + statistics.median_low(ahead_s)):
-                each.predecessors_end_s = 0
-                self._node.merge(authorities)
+        """Once the members' clocks say that a grace is over, this one has no say.
+
+        A lone clock can be ahead, unless it has not been set for as long as the grace lasts: then it either has run
+        since the rotation, or the whole grace has passed meanwhile.
+        """
+        authorities, now_s = self._node.authorities(), time.time()
+        if authorities.graces_until(sys.float_info.max) and (ahead_s := self._clock.others_ahead_s()):
+            for each in authorities.graces_until(now_s + statistics.median_low(ahead_s)):
+                if len(ahead_s) > 1 or self._clock.steady_s >= each.predecessors_end - each.made_s:
+                    each.predecessors_end_s = 0
+                    self._node.merge(authorities)
 
     def _retire(self, list_users: Callable[[], Collection[str]]) -> None:
         for user in self._node.retire_users(list_users):

@@ -456,7 +456,7 @@ def test_node_that_joins_refuses_whom_the_members_refuse_and_keeps_its_own_place
 
 @pytest.mark.parametrize(
     ("left_s", "ahead_s", "is_over"),
-    [(-60, [0, 0], True), (-60, [0, -HOUR_S], False), (-60, [0], False), (60, [0, HOUR_S, HOUR_S], True)],
+    [(-60, [0, 0], True), (-60, [0, -HOUR_S], False), (-60, [], False), (60, [0, HOUR_S, HOUR_S], True)],
 )
 def test_grace_is_over_for_good_by_the_clocks_of_most_members(
     nodes: list[NodeDirectory], left_s: int, ahead_s: list[float], *, is_over: bool
@@ -467,6 +467,29 @@ def test_grace_is_over_for_good_by_the_clocks_of_most_members(
     serving = keeper.Keeper(node.path, node.settings())
     with mock.patch.object(NodeDirectory, "clocks_ahead_s", return_value=ahead_s):
         serving._end_graces()
+    assert (node.authorities().signer("clients").predecessors_end_s == 0) == is_over
+
+
+@pytest.mark.parametrize(
+    ("run_s", "stepped_s", "is_over"), [(HOUR_S + 60, 0, True), (HOUR_S - 60, 0, False), (60, 2 * HOUR_S, False)]
+)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_only_member_ends_a_grace_for_good_that_has_passed_on_its_monotonic_clock(
+    nodes: list[NodeDirectory], run_s: int, stepped_s: int, *, is_over: bool, restarts: bool
+) -> None:
+    node, rotation, now_s = nodes[0], rotation_at(nodes[0], nodes), time.time()
+    rotation.begin()
+    rotation.finish({"members": 0, "clients": now_s + HOUR_S})
+    with (
+        mock.patch.object(NodeDirectory, "clocks_ahead_s", return_value=[0]),
+        mock.patch.object(keeper, "time", wraps=time) as clock,
+    ):
+        clock.monotonic.return_value, clock.time.return_value = 0, now_s + stepped_s * restarts
+        serving = keeper.Keeper(node.path, node.settings())
+        for later_s in (0, 20):  # the second look is after the measuring that follows a step
+            clock.monotonic.return_value = run_s + later_s
+            clock.time.return_value = now_s + run_s + stepped_s + later_s
+            serving._end_graces()
     assert (node.authorities().signer("clients").predecessors_end_s == 0) == is_over
 
 
