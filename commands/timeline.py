@@ -37,7 +37,7 @@ def print_timelines(known: Circumstances) -> None:
         )
         since = f"Since entry {rival.parted_at}" if rival.parted_at else "They are unrelated"
         typer.echo(f"{'':18}{since}: {rival.own_writes} writes here, {rival.their_writes} there.")
-    for other, url, _ in known.vanished:
+    for other, url in dict.fromkeys([(each.timeline, each.peer_url) for each in known.vanished]):
         typer.echo(f"{timeline_text(other)}  VANISHED: it had writes of its own at {url}")
     if known.is_withdrawn:
         typer.echo("This member serves nothing until a timeline is chosen.")

@@ -48,6 +48,10 @@ class Sighting(NamedTuple):
     peer_url: str
     keeper: MemberId = NO_MEMBER
     """The member whose directory has them in a marked folder, if it is known."""
+    is_split: bool = False
+    """It had the timeline that was the own one then, so that id does not tell it from the right history."""
+    is_hidden: bool = False
+    """The directory that has last spoken at this address is not known to have that history."""
 
 
 @validated_by_position

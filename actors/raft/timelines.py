@@ -24,7 +24,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, ANNOUNCED_URLS_MAX, P
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import after_ping, after_request, after_sight, vanished
+from actors.raft.vanished import after_ping, after_report, after_request, after_sight, vanished
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -488,8 +488,8 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        if is_proven and rival.may_have_writes:
-            self._remember(after_sight(self.memory, core.configuration, report.timeline, report.peer_urls))
+        if is_proven:
+            self._note_sight(core, rival, report.peer_urls, has_writes=rival.may_have_writes)
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
@@ -525,8 +525,13 @@ class Timelines:
             rival.is_vouched |= is_alone or record is not None
             rival.is_judged |= is_sure and (leads or record is not None)
             if is_founded:
-                self._remember(after_sight(self.memory, table, report.timeline, urls))
+                self._note_sight(core, rival, urls, has_writes=True)
             self._judge(core, now)
+
+    def _note_sight(self, core: Raft, rival: Rival, urls: tuple[str, ...], *, has_writes: bool) -> None:
+        timeline = rival.report.timeline
+        memory = after_report(self.memory, timeline, urls, is_rolled_back=rival.is_rolled_back)
+        self._remember(after_sight(memory, core.configuration, timeline, urls) if has_writes else memory)
 
     def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
@@ -913,8 +918,8 @@ class Timelines:
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
         status.vanished_timelines = tuple(
-            VanishedTimeline(timeline=timeline_text(each.timeline), peer_url=each.peer_url)
-            for each in self.vanished(core)
+            VanishedTimeline(timeline=timeline_text(seen), peer_url=url)
+            for seen, url in dict.fromkeys([(each.timeline, each.peer_url) for each in self.vanished(core)])
         )
 
 

@@ -21,13 +21,27 @@ SIGHTINGS_MAX: Final = 16
 
 def after_sight(memory: Memory, table: Configuration, timeline: TimelineId, urls: tuple[str, ...]) -> Memory:
     """Return `memory` after a history at these addresses has shown writes that ours lacks."""
+    is_split = timeline == memory.timeline
     seen = [
-        Sighting(timeline, url)
+        Sighting(timeline, url, is_split=is_split, is_hidden=is_split)
         for record in table.members.values()
         for url in record.peer_urls
         if url in urls and timeline not in memory.kept
     ]
     return _with(memory, seen)
+
+
+def after_report(memory: Memory, timeline: TimelineId, urls: tuple[str, ...], *, is_rolled_back: bool) -> Memory:
+    """Return `memory` after a directory of another timeline has spoken. A mount can have changed which one is there.
+
+    `is_rolled_back`: it contradicts our past. Its id shows nothing, because an older copy has the same.
+    """
+
+    def updated(each: Sighting) -> Sighting:
+        is_seen = each.timeline == timeline and (is_rolled_back or not each.is_split)
+        return each._replace(is_hidden=not is_seen) if each.peer_url in urls and not each.keeper else each
+
+    return memory._replace(sightings=tuple(dict.fromkeys(map(updated, memory.sightings))))
 
 
 def after_ping(memory: Memory, table: Configuration, member: MemberId, *, has_marks: bool) -> Memory:
@@ -54,7 +68,9 @@ def after_request(memory: Memory, table: Configuration, request: RepairRequest) 
     keeps_marks = request.damage not in (Damage.EMPTY.value, Damage.OUTDATED.value)  # its successor tells of them
 
     def is_settled(each: Sighting) -> bool:
-        return keeps_marks and each.keeper == request.member if each.keeper else each.peer_url in left
+        if each.keeper:
+            return keeps_marks and each.keeper == request.member
+        return each.peer_url in left and not each.is_hidden
 
     return memory._replace(sightings=tuple([each for each in memory.sightings if not is_settled(each)]))
 

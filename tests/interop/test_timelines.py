@@ -513,7 +513,7 @@ def test_only_voter_on_an_older_copy_returns_to_the_cluster_that_it_has_grown(
         assert finding(last, "unshared_writes")
         if is_mounted:
             identity = last.data / "identity.json"
-            wait_until(lambda: any(keeper for *_, keeper in json.loads(identity.read_text())["sightings"]), START_S)
+            wait_until(lambda: any(each[2] for each in json.loads(identity.read_text())["sightings"]), START_S)
             assert not finding(last, "vanished_timeline")
             first.kill()
             roll_back(first, tmp_path / "volume")

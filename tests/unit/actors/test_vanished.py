@@ -1,6 +1,10 @@
 """A member remembers who has marked data, and reports it if that directory vanishes before the mark is dismissed."""
 
+from dataclasses import replace
+
 import pytest
+from test_claims import report, starting
+from test_divergence import FOUNDED, RECOVERED, child_at
 from test_peer_admission import raft_of
 from test_probes import pinging_driver
 from test_raft import N2, N3
@@ -56,3 +60,27 @@ def test_other_history_is_not_at_the_address_of_a_member_that_shares_the_leader(
     driver.turn(peer.DurablePingReply(durable=LOG_START, asker=LOG_START, **facts), sender=N3)
     driver.actor.timelines.on_contradicted(raft_of(driver), N3)
     assert bool(driver.actor.timelines.memory.sightings) != is_drill
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+@pytest.mark.parametrize("asks", ["the one that was seen", "another one", "first another one"])
+def test_only_the_request_of_the_history_that_was_seen_settles_it(asks: str, *, is_split: bool) -> None:
+    """After a recovery both the older directories and the right ones ask from these addresses."""
+    driver = starting()
+    core, timelines = raft_of(driver), driver.actor.timelines
+    urls, other = core.configuration.members[N3].peer_urls, child_at(1)._replace(id=RECOVERED.id)
+    timelines.memory = after_sight(timelines.memory, core.configuration, FOUNDED.id if is_split else other.id, urls)
+    lineage = (FOUNDED, child_at(2))
+    entries = core.configurations.entries
+    entries[:] = [(index, replace(table, timelines=lineage)) for index, table in entries]
+    timelines.on_committed(core)
+    right = {"timeline": FOUNDED.id, "lineage": (FOUNDED,), "last": LOG_START, "committed": (0, 0)}
+    if asks != "the one that was seen":
+        report(driver, N3, **right)
+    if asks != "another one":
+        seen = {"rolled_back": (timelines.own,)} if is_split else {"timeline": other.id, "lineage": (FOUNDED, other)}
+        report(driver, N3, **right | seen)
+    request = peer.RepairRequest(peer_urls=urls, member=N3, damage="removed", store=StoreId(99), ticket=b"")
+    timelines.on_repair_request(core, request)
+    left = [each for each in timelines.memory.sightings if each.is_split or each.timeline == other.id]
+    assert bool(left) == (asks == "another one")
