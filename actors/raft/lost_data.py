@@ -39,6 +39,7 @@ PROBATION_ELECTION_TIMEOUTS: Final = 30
 DIVERGED_MAX: Final = 16
 """The most members that are remembered, because a sender chooses its own id."""
 _SECOND_LEADER: Final = "it leads another quorum, of cluster version 0.3"
+_AWAITS_REPAIR: Final = "it waits for its repair, and its data can have writes that this log lacks"
 _ABOUT_MEMBERS: Final = (ClusterDescription, ConfirmMembership, PeerRefused, TimelineChosen)
 
 
@@ -167,7 +168,7 @@ class Divergence:
         is_ahead = index > core.log.last.index or report.voter_changes > core.configuration.voter_changes
         if not (is_other or (is_ahead and self._leads_without_entry(core))):
             return False
-        reason = f"it has committed an entry {index} that this log lacks"
+        reason = f"it has committed an entry {index} that this log lacks" if index else _AWAITS_REPAIR
         if core.now >= self._witness_until:
             self._actor.emit(Log("error", "logs_diverged", {"peer": report.name, "reason": reason}))
         self._witness, self._witnessed = DivergedLog(member=report.name, reason=reason), report.committed

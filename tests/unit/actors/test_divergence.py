@@ -204,6 +204,8 @@ def test_answer_of_a_node_without_a_log_makes_no_new_member_a_witness() -> None:
     report = report.model_copy(update={"proofs": (report.proof(STORES[N1]),)})
     parted = report.model_copy(update={"rolled_back": (report.timeline,)})
     assert [driver.actor.divergence.on_report(raft_of(driver), each) for each in (parted, report)] == [True, False]
+    driver.actor.divergence.measure(raft_of(driver))
+    assert "waits for its repair" in driver.actor.metrics.status.diverged[0].reason
 
 
 def report_change_of_voters(driver: RaftDriver) -> None:
