@@ -72,6 +72,8 @@ RIVAL_ELECTION_TIMEOUTS: Final = 10
 """A rival that is silent for so long is no longer shown. And so long a member with own writes looks for the others."""
 CALL_ELECTION_TIMEOUTS: Final = 6
 """Within so many, members that have lost their leader elect one, and that calls a silent member."""
+LEADERLESS_REPORTS: Final = 4
+"""In an election timeout. A member that starts listens for so long, and the first report only opens the connection."""
 SKIPPED_TERMS_BITS: Final = 12
 """Two copies of a cluster elect the same first term in one of 4,096 starts."""
 RIVALS_MAX: Final = 8
@@ -335,8 +337,10 @@ class Timelines:
         config, is_eager = core.config, now < self._eager_until
         # A member that restarts must hear of a recovery before it votes.
         is_urgent = is_eager or core.elections.abstains or self._may_be_left
-        pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
-        self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent)
+        is_witness = core.leader == NO_MEMBER and core.version >= V0_4 and core.commit > 0
+        pause_ms = config.election_timeout_ms // (LEADERLESS_REPORTS if is_witness else 1)
+        pause_ms = config.heartbeat_interval_ms if is_urgent else pause_ms
+        self._timer.set(Millis(now + pause_ms), deferrable=not (is_urgent or is_witness))
         if self._deaf_until is not None and now >= self._deaf_until:
             self._deaf_until = None
             self._update_gate(core)

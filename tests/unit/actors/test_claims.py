@@ -119,3 +119,11 @@ def test_unknown_witness_is_asked_and_named_and_its_hold_ends(end: str) -> None:
         driver.follow() if end == "leader" else report(driver, member, rolled_back=(driver.actor.timelines.own,))
         report(driver, member, has_leader=False, **COMMIT)
     assert elects(driver)
+
+
+def test_member_without_a_leader_calls_twice_while_one_that_starts_listens() -> None:
+    driver = starting()
+    wait(driver, HELD_MS)
+    driver.effects.clear()
+    wait(driver, raft_of(driver).config.election_timeout_ms)
+    assert [each.url for each in driver.effects if isinstance(each, SendToUrl)].count("http://n3:2380") > 2
