@@ -136,12 +136,14 @@ class ReadIndexQueue(RequestTable[list[bytes]]):
     def on_read_index_reply(self, _sender: MemberId, message: ReadIndexReply) -> None:
         """Release the reads of a request, or refuse them if the sender was not the leader.
 
-        The sender has confirmed its leadership after the request was sent, so the index is valid in any term.
+        The sender has confirmed its leadership after the request was sent, so the index is valid in any term. Its entry
+        is of the sender's term, so commits that have passed it without that term are of another history.
         """
-        if message.code:
+        state = self._state
+        if message.code or (message.index <= state.commit and (state.log.term_at(state.commit) or 0) < message.term):
             self._refuse(message.context, ErrorCode.LEADER_CHANGED)
         elif (request := self.pending.pop(message.context, None)) is not None:
-            index = max(message.index, self._state.least_commit(message.term))
+            index = max(message.index, state.least_commit(message.term))
             for batch_number, data in zip(request.batch_numbers, request.body, strict=True):
                 self.released.append(ReleasedRead(index, batch_number, data))
 

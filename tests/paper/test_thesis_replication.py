@@ -460,6 +460,22 @@ def test_request_of_voter_confirms_leader_of_its_term(
     assert {wire.message.kind for wire in cluster.wire} == {"Heartbeat" if needs_round else "ReadIndexReply"}
 
 
+def test_follower_serves_no_read_from_commits_that_are_not_its_leaders() -> None:
+    """A read index is of the leader's own term (section 6.4, step 1). An index alone is no entry."""
+    cluster = CoreCluster()
+    term = cluster.elect(1).core.term + 5
+    follower = cluster[3]
+    cluster.step(follower, MemberId(2), Heartbeat(term=term, commit=Index(0), round=1))
+    follower.core.read(1, b"", cluster.now)
+    follower.turn()
+    (request,) = [wire.message for wire in cluster.wire if isinstance(wire.message, RequestReadIndex)]
+    assert follower.core.commit
+    cluster.step(
+        follower, MemberId(2), ReadIndexReply(term=term, context=request.context, index=follower.core.commit, code=0)
+    )
+    assert not follower.reads
+
+
 def test_request_of_voter_waits_for_commit_of_own_term() -> None:
     """A new leader does not know the commit index yet (section 6.4, step 1)."""
     cluster, leader = leader_without_commit()
