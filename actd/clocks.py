@@ -47,8 +47,9 @@ async def check_clocks(client: AsyncClient, moment: datetime | None, *, is_for_w
     for ahead_s in sorted({statistics.median_low(clocks_s), statistics.median_high(clocks_s)}):  # two are no majority
         if abs(ahead_s) > CLOCK_SKEW_S:
             await _check_clock(client, moment, ahead_s)
-    if is_for_writing and moment is not None and state.backup_settings is not None:
-        await await_measurement(client, moment)
+    is_old = state.cluster_version is not None and state.cluster_version.version == "0.3"  # its log has no measurements
+    if (is_for_writing or is_old) and moment is not None and state.backup_settings is not None:
+        await await_measurement(client, moment, is_for_writing=is_for_writing)
 
 
 async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: float) -> None:
@@ -64,18 +65,24 @@ async def _check_clock(client: AsyncClient, moment: datetime | None, ahead_s: fl
     raise DoubtfulTime(min(own, theirs), max(own, theirs), text)
 
 
-async def await_measurement(client: AsyncClient, moment: datetime) -> None:
-    """Raise `DoubtfulTime` unless the log has what the bucket shows of the leader's clock, or gets it in time."""
+async def await_measurement(client: AsyncClient, moment: datetime, *, is_for_writing: bool = True) -> None:
+    """Raise `DoubtfulTime` unless the log has what the bucket shows of this time, or gets that soon.
+
+    A read goes on if the leader knows nothing of the bucket, as it would without a backup.
+    """
     give_up_at = time.monotonic() + MEASURING_S
-    while not (await _progress(client)).is_clock_recorded:
-        if time.monotonic() >= give_up_at:
-            with contextlib.suppress(Compacted):  # then the backup is read, and tells it
-                found = await client.revision_at(moment)
-                reason = "the leader has release 0.3, does not answer at its client URL, or has not reached the bucket"
-                text = f"nothing confirms the cluster's clock, because {reason}; give a revision. By that clock it is"
+    with contextlib.suppress(Compacted):  # then the backup is read, and tells it
+        while True:
+            backup, found = await _progress(client), await client.revision_at(moment)
+            if found <= (backup.clock_revision or 0) or not (is_for_writing or backup.generation):
+                return
+            if time.monotonic() >= give_up_at:
+                reason = "the upgrade from 0.3 is not complete, or the leader or its bucket does not answer"
+                text = (
+                    f"nothing confirms the cluster's clock yet, because {reason}; give a revision. By that clock it is"
+                )
                 raise DoubtfulTime(found, found, f"{text} {found}")
-            return
-        await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_S)
 
 
 async def _progress(client: AsyncClient) -> BackupProgress:

@@ -102,7 +102,8 @@ def run_snapshot_exporter(context: ProcessContext) -> int:
 
 
 def run_backup(context: ProcessContext) -> int:
-    from actors.backup.actor import BackupActor, Pace
+    from actors.backup.actor import BackupActor
+    from actors.backup.pace import Pace
     from actors.supervisor.data_dir import BACKUP_MOUNT_FILE
     from backup.archive import THREADS, Archive, KeyMissing
     from backup.bucket import Directory, open_bucket

@@ -269,6 +269,10 @@ class Archive:
         """Write a note without content, and return its name. Its news is its time, unless it `may_be_old`."""
         return self._put(f"{generation.folder}/{kind}/{number}", NOTE, names.MANIFEST, may_be_old=may_be_old)
 
+    def time_of(self, file: File) -> int:
+        """Return when the bucket has stored a file, in Unix ms."""
+        return self._bucket.time_of(file.name)
+
     def take_probe(self, name: str) -> int:
         """Return when the bucket has stored a note `probe`, or 0. Delete it, and those of earlier attempts."""
         listed = self._bucket.list(name.rpartition("/")[0])

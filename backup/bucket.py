@@ -98,6 +98,10 @@ class Bucket(Protocol):
         """Write a file durably."""
         ...
 
+    def time_of(self, name: str) -> int:
+        """Return `Stored.unix_ms` of a file, at the price of a read."""
+        ...
+
     def delete(self, name: str) -> None:
         """Delete a file, if it exists."""
         ...
@@ -310,6 +314,10 @@ class ObjectStore:
         if len(data) >= MEASURED_BYTES_MIN:  # on a slow link, each repeat would take half of it
             self._bytes_per_s = len(data) / (time.monotonic() - began)
 
+    def time_of(self, name: str) -> int:
+        with _failing(self._url):
+            return int(within_deadline(partial(self._store.head, name), 0)["last_modified"].timestamp() * 1000)
+
     def delete(self, name: str) -> None:
         with _failing(self._url), suppress(FileNotFoundError):
             within_deadline(partial(self._store.delete, name), 0)
@@ -410,6 +418,10 @@ class Directory:
 
     def put(self, name: str, data: bytes) -> None:
         self._call(partial(self._write, name, data), len(data))
+
+    def time_of(self, name: str) -> int:
+        with _failing(self.root):
+            return within_deadline((self.root / name).stat, 0).st_mtime_ns // 10**6
 
     def check_room(self, size: int) -> None:
         """Raise `BucketFull` if a copy with pieces of `size` bytes would be refused."""

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
-from config.backup import BackupConfig
 from protocol.documents.history import unix_ms_of
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import NodeError
@@ -99,8 +98,6 @@ class About(BaseModel):
     """The timelines of those that descend from it. Their own descendants are branches too, and can delete them."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
-    interval_ms: Count = 0
-    """For so long a write can wait for its upload."""
     is_successor: bool = False
     """A restore at the start has begun it, after its parent's silence. So it is no drill if that wakes up."""
     ceded_at: Count = 0
@@ -119,11 +116,6 @@ class About(BaseModel):
     """The earlier generations whose loss of moments it has reported."""
     ends: tuple[tuple[int, int, int], ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     """The last earlier generations, each with its last restorable index, and until when that is to be kept."""
-
-    @classmethod
-    def of(cls, config: BackupConfig, *, is_encrypted: bool) -> About:
-        beats, interval_ms = config.restore_at_start, config.interval_ms
-        return cls(keep_ms=config.keep_ms, beats=beats, interval_ms=interval_ms, is_encrypted=is_encrypted)
 
     def follows(self, other: About) -> bool:
         """Return whether its timeline is that of `other`, or descends from that. A fork is another cluster."""
@@ -504,7 +496,9 @@ class History:
         if any(note.number > self.end.index for note in self.notes("late")):
             raise self.refusal(self.end, "a member has had later entries, which its leader may have written elsewhere")
         has_log = any(log.last.index > copy.point.index for log in self.logs[-1:] for copy in self.copies[-1:])
-        if self.about and (self.about.copied > self.end.index or (self.has_lost_files() and not has_log)):
+        measured = [note.measurement.since.revision for note in self.notes("clock") if note.measurement]
+        has_lost = self.has_lost_files() or max(measured, default=0) > self.end.revision
+        if self.about and (self.about.copied > self.end.index or (has_lost and not has_log)):
             raise self.refusal(self.end, "files that the cluster has written are gone, which can be the last ones too")
         seen = {note.number for note in self.notes("seen")}
         unseen = [f"{voter:x}" for voter in (self.about.voters if self.about else ()) if voter not in seen]

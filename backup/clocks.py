@@ -5,17 +5,13 @@ too late, and only the clocks of these two matter. One that was not measured can
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator
-from itertools import groupby, pairwise, takewhile
-from math import inf
-from typing import Final, NamedTuple
+from itertools import groupby, pairwise
+from typing import NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
-from backup.names import LogFile, Measurement, Point
+from backup.names import Measurement, Point
+from protocol.clocks import ClockError
 from protocol.entries import STEP_MS_MAX
-
-LATE_MS: Final = 2 * STEP_MS_MAX
-"""Beyond the interval, an upload can be so late by its request and the tolerance of the clocks."""
 
 
 class WrongClock(NamedTuple):
@@ -48,10 +44,7 @@ def measurements(history: History) -> list[Measurement]:
 
 
 def unmeasured(history: History) -> list[Measurement]:
-    """Return the files of each term that has uploaded writes, and no note, and those of `_late_writes`.
-
-    Before the first note, a term is of release 0.3.
-    """
+    """Return the files of each term that has uploaded writes, and no note. Before the first note, that is 0.3."""
     terms = {each.at.term for each in measurements(history)}
     first = min(terms, default=history.end.term)
     merged, found = {log.last for log in history.logs if log.level}, []
@@ -61,31 +54,7 @@ def unmeasured(history: History) -> list[Measurement]:
         own = [(before, at) for before, at in pairs if before.term == term or at not in merged]
         if term > first and term not in terms and any(at.revision > before.revision for before, at in own):
             found.append(Measurement(pairs[0][0], pairs[-1][1], None))
-    return [*found, *_late_writes(history)]
-
-
-def _late_writes(history: History) -> Iterator[Measurement]:
-    """Yield the last writes of each term if they have reached the bucket late, and after the term's last measurement.
-
-    The clock of a paused machine is behind without a step, and the next boot sets it.
-    """
-    stored_ms, wait_ms = history.stored_ms, history.about.interval_ms if history.about else 0
-    notes = sorted(history.notes("clock"), key=lambda note: stored_ms[note.name])  # each measurement renews one
-    measured_ms = {note.measurement.at.term: stored_ms[note.name] for note in notes if note.measurement}
-    first_ms = min(stored_ms.values(), default=0)  # in a backup that was copied, all files are late
-
-    def ahead_ms(log: LogFile) -> int:
-        return log.last.unix_ms - stored_ms[log.name]
-
-    def is_late(log: LogFile) -> bool:
-        is_unmeasured = stored_ms[log.name] > measured_ms.get(log.last.term, inf) and not log.level
-        return is_unmeasured and first_ms <= log.last.unix_ms and 0 < wait_ms < -ahead_ms(log) - LATE_MS
-
-    pairs = [(before.last, log) for before, log in pairwise(history.logs) if before.last.term == log.last.term]
-    writes = [(before, log) for before, log in pairs if before.revision < log.last.revision]
-    for _, of_term in groupby(reversed(writes), key=lambda pair: pair[0].term):
-        if late := list(takewhile(lambda pair: is_late(pair[1]) and not pair[1].last.is_doubtful, of_term)):
-            yield Measurement(late[-1][0], late[0][1].last, min(ahead_ms(log) for _, log in late))
+    return found
 
 
 def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
@@ -98,6 +67,18 @@ def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
 
     wrong = [each for each in measured if each.ahead_ms is None or abs(each.ahead_ms) > STEP_MS_MAX]
     return [WrongClock(each.since, last_of(each), each.ahead_ms, each.until_ms) for each in wrong]
+
+
+def without_note(history: History, errors: list[ClockError]) -> list[Measurement]:
+    """Return a note for each error of the store that a restore would not know, because its own note is gone."""
+    known, points, found = wrong_clocks(measurements(history)), history.points, []
+    for after, last, _, until_ms in errors if history.spans else ():
+        end = last or points[-1].revision
+        is_known = any(each.after.revision <= after and end <= (each.last or points[-1]).revision for each in known)
+        if not is_known and history.spans[0].first.revision < end <= points[-1].revision:
+            since = max([at for at in points if at.revision <= after], default=NOWHERE)
+            found.append(Measurement(since, min(at for at in points if at.revision >= end), None, until_ms))
+    return found
 
 
 def misleading(history: History, unix_ms: int, first: Point, last: Point) -> list[WrongClock]:

@@ -45,7 +45,8 @@ def find_losses(
     # A copy can be ahead of the log files.
     spans = [span for span in history.spans if span.first.index <= written][-STARTS_MAX:]
     starts, gaps = tuple(span.first.index for span in spans), tuple(span.last.index for span in spans[:-1])
-    is_lossy |= any(0 < noted.copied <= at and at not in noted.gaps and history.is_hole(at, written) for at in gaps)
+    new_gaps = [at for at in gaps if 0 < noted.copied <= at and at not in noted.gaps]
+    is_lossy |= bool(noted.voters) and any(history.is_hole(at, written) for at in new_gaps)  # 0.3 notes no cut
     copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
     compared = {"starts": starts, "gaps": gaps, "copied": copied, "reported": lossy, "ends": ends}
     return is_lossy, own.model_copy(update=compared | {"served": noted.served})

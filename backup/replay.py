@@ -13,7 +13,8 @@ from typing import Any, Final, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged
 from backup.bucket import BucketFailed
-from backup.catalog import ENTRY_PREFIX, ArchiveError, History, StoreFile, Target
+from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, StoreFile, Target
+from backup.clocks import misleading
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import CommandKind, Origin, decode_kinds_and_bodies, encode_batch
 from protocol.entries import (
@@ -334,7 +335,7 @@ class Replay:
         stop.last_entry = entries[-1]
         has_revision = to.revision is not None and part.last.revision >= to.revision
         for entry in entries[store.applied + 1 - part.first :]:
-            if to.unix_ms is not None and stop.is_before(entry):
+            if to.unix_ms is not None and stop.is_before(entry, history):
                 return False
             before = Point.of(store.state())
             try:
@@ -396,7 +397,7 @@ class _Stop:
             )
             raise history.refusal(self._agreed, problem)
 
-    def is_before(self, entry: Entry) -> bool:
+    def is_before(self, entry: Entry, history: History) -> bool:
         """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""
         store, wanted_ms, unix_ms = self._store, self.to.unix_ms or 0, time_of(entry) or 0
         is_sure = store.doubts % 2 == 0 and store.unix_ms <= min(wanted_ms, self.latest_ms)
@@ -416,7 +417,10 @@ class _Stop:
         if not is_sure:
             doubt = last_doubt(store.engine) if store.doubts % 2 else None
             first = self._sure_revision if doubt is None else min(self._sure_revision, doubt.first - 1)
-            between = f"By its clock it is one from {first} to {store.revision}"
+            wrong = misleading(history, wanted_ms, NOWHERE._replace(revision=first), Point.of(store.state()))
+            first = max(min([first, *(each.after.revision for each in wrong)]), 1)
+            last = max([store.revision, *((each.last or history.end).revision for each in wrong)])
+            between = f"It is one from {first} to {last}"
             raise ArchiveError(f"the cluster's time was doubtful then; give a revision. {between}")
         return True
 

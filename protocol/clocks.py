@@ -56,5 +56,14 @@ def pack_errors(errors: Iterable[ClockError]) -> bytes:
     return b"".join([_ERROR.pack(*each) for each in ordered])
 
 
+def ended(errors: list[ClockError], revision: int) -> list[ClockError]:
+    return [each._replace(last=each.last or revision) for each in errors]
+
+
+def lasts(packed: bytes) -> bool:
+    """Return whether one of these errors has not ended."""
+    return any(not each.last for each in unpack_errors(packed[-_ERROR.size :]))
+
+
 def unpack_errors(packed: bytes) -> list[ClockError]:
     return [ClockError(after, last, ahead, until) for after, last, ahead, until in _ERROR.iter_unpack(packed)]

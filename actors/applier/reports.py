@@ -5,6 +5,7 @@ from typing import Final
 
 from actors.runtime.effects import Effect, Log, Send
 from config.cluster import ClusterConfig
+from protocol.clocks import ClockCheck, ended, lasts, pack_errors, unpack_errors
 from protocol.documents.status import Deletion
 from protocol.errors import StoreDamaged
 from protocol.messages.gateway_applier import (
@@ -14,7 +15,7 @@ from protocol.messages.gateway_applier import (
 from protocol.messages.raft_applier import (
     EntriesApplied,
 )
-from protocol.messages.raft_backup import PointApplied
+from protocol.messages.raft_backup import PointApplied, RecordClocks
 from protocol.types import Index, Millis, Revision
 from protocol.versions import V0_4
 from storage.engine.errors import classifying
@@ -90,6 +91,9 @@ class AppliedReports:
                     clock_errors=store.clock_errors,
                 )
                 effects.append(Send("raft", applied_point))
+            elif store.clock_errors and lasts(store.clock_errors):  # no measurement will end it
+                check = ClockCheck(pack_errors(ended(unpack_errors(store.clock_errors), store.revision)))
+                effects.append(Send("gateway", RecordClocks(check=check.pack())))
         if applied != self._gateway_knows and now >= self._gateway_due:
             effects.append(self.update_gateway(store, now))
 

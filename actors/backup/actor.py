@@ -11,10 +11,11 @@ in memory.
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from actors.backup.beats import PAUSE_MS, Beats
 from actors.backup.clock import Clock
+from actors.backup.pace import Pace
 from actors.backup.space import Space
 from actors.backup.tasks import Task, Tasks, call, step_by_step
 from actors.runtime.actor import ActorMetrics, Source
@@ -26,7 +27,7 @@ from backup.checkpoint import Checkpoint, check, describe
 from backup.entries import last_write
 from backup.losses import find_losses
 from backup.names import Copy, Generation, Point
-from backup.plans import DAY_MS, FILES_PER_MERGE, with_keep
+from backup.plans import with_keep
 from backup.replay import Replay
 from backup.succession import BEAT_MS, ceding, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
@@ -73,26 +74,6 @@ WITNESS_PATIENCE: Final = 10
 WRONG_STORE: Final = "Unless it is repaired, compare it with a restore; to keep its data, give the backup a new URL"
 
 
-class Pace(NamedTuple):
-    """How often the backup does what."""
-
-    log_ms: int = 1000
-    tidy_ms: int = 60_000
-    """Between two listings."""
-    upload_ms: int = 10_000
-    """After the interval and this time, the other members expect to find a write."""
-    retry_ms_max: int = 300_000
-    """The pause after a failed copy or verification doubles up to this."""
-    copy_ms: int = DAY_MS
-    copy_entries: int = 1_000_000
-    copy_bytes_min: int = 64 << 20
-    """A copy is due after that time, or these entries, or log files of its own size and at least these bytes."""
-    first_verification_ms: int = 600_000
-    files_per_merge: int = FILES_PER_MERGE
-    has_hash_checks: bool = False
-    """The members compare their stores when they are asked to."""
-
-
 class BackupActor:
     """One member's turn at the backup."""
 
@@ -128,7 +109,7 @@ class BackupActor:
         """The generation that is to have that write, before this actor has chosen one."""
         self._is_old_version = bool(arguments.get("began_old"))
         """At cluster version 0.3 a deposed leader can write files of its successor's term."""
-        self._about = About.of(config, is_encrypted=any(archive.recipients))
+        self._about = About(keep_ms=config.keep_ms, beats=config.restore_at_start, is_encrypted=any(archive.recipients))
         self._is_relieved = bool(self._generation.began_ms)
         """It owes the archive nothing: it only checks, has written the last entries, or another actor goes on."""
         self._rivals = 0
@@ -354,7 +335,7 @@ class BackupActor:
             if is_copied or is_large or is_doubt_new or is_due:
                 if not (yield from self._write_log(entries, last)):
                     return
-                entries, self._end, has_writes, self._quiet_since = [], last, False, self._now
+                entries, has_writes, self._quiet_since = [], False, self._now
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_sound(read) or self._is_relieved):
@@ -375,14 +356,20 @@ class BackupActor:
             self._is_relieved = True
             return False
         self._sent.add(last)
-        write = partial(self._archive.write_log, self._generation, entries, last)
-        while (yield from self._tasks.attempt("log", call(write))) is None:
+        while (yield from self._tasks.attempt("log", self._upload(entries, last))) is None:
             yield self._pace.log_ms
             if self._config.restore_at_start:
                 yield from self._read(self._end)
                 yield from self._read_after_hold(self._end)
             if self._is_held:
                 return False
+        return True
+
+    def _upload(self, entries: list[Entry], last: Point) -> Task[bool]:
+        began = self._now
+        file = yield partial(self._archive.write_log, self._generation, entries, last)
+        self._end = last
+        yield from self._clock.after_upload(file, began)
         return True
 
     def _on_owed(self, message: WriteOwed) -> None:
@@ -708,6 +695,7 @@ class BackupActor:
         if max((span.last.index for span in history.spans), default=0) < restorable:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
+        self._clock.on_listing(history)
         if (yield from self._look_for_clone(history.ends)):
             self._known_index = max(self._known_index, written)
             self._sent = {end for end in self._sent if end.index > written}
@@ -980,7 +968,7 @@ class BackupActor:
             branches=self._rivals or None,
             generation=self._generation.began_ms * self._has_matched or None,
             clock_ahead_s=self._clock.ahead_s,
-            is_clock_recorded=self._clock.is_recorded or None,
+            clock_revision=self._clock.revision,
         )
         restorable = max(last.index, self._read_index if self._is_whole else 0) if first else 0
         # raft holds an only voter's writes while they are not uploaded, and after a gap no successor could use them.

@@ -1,7 +1,10 @@
 """Measures the members' time against the bucket's, and notes the result there (`backup.clocks`) and in the log.
 
-The bucket dates a probe between the beginning and the end of its request. So a late upload cannot look like a wrong
-clock, and the result is in a name, which a copy of the backup keeps.
+The bucket dates a file between the beginning and the end of its request. So a late upload cannot look like a wrong
+clock, and the result is in a name, which a copy of the backup keeps. Each upload of writes is measured so, and a probe
+stands in where there is none, or its answer says too little.
+
+Invariant: a measurement vouches for the writes since the one before, unless the time has jumped between them.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,13 +15,15 @@ from typing import Final
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
 from backup.catalog import NOWHERE, History
-from backup.clocks import measurements, unmeasured, wrong_clocks
-from backup.names import Generation, Measurement, Point
+from backup.clocks import measurements, unmeasured, without_note, wrong_clocks
+from backup.entries import last_write
+from backup.names import Generation, LogFile, Measurement, Point
 from backup.witnesses import is_needed
-from protocol.clocks import CLOCK_ERRORS_MAX, ClockCheck, ClockError, pack_errors, unpack_errors
-from protocol.entries import STEP_MS_MAX, Entry, time_of
+from protocol.clocks import ClockCheck, ClockError, ended, pack_errors, unpack_errors
+from protocol.entries import STEP_MS_MAX, Entry, has_jumped_time, time_of
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead, RecordClocks
+from protocol.types import ClusterId
 from storage.mvcc.stamps import JUMP_MS
 
 PROBE_MS_MAX: Final = 1500
@@ -38,10 +43,12 @@ class Clock:
     def __init__(self, tasks: Tasks, archive: Archive, term: int, retry_ms: int, interval_ms: int) -> None:
         self.leads_since = 0
         """When the actor has started, on the monotonic clock."""
-        self._term = term
+        self._term, self._generation = term, Generation(ClusterId(0), 0)
         self._errors: list[ClockError] = []
-        self._steps: list[ClockError] = []
-        """The writes before each step of the clock. They are in doubt until the next measurement."""
+        self._before_jump: Measurement | None = None
+        """Writes that wait for their upload. The clock of a paused machine is behind until a jump sets it."""
+        self._missing: list[Measurement] = []
+        """The notes that the bucket lacks."""
         self._recorded = self._wanted = b""
         """The errors that the store has, and that it is to have."""
         self._confirmed, self._confirms_until = (0, 0), 0
@@ -59,8 +66,7 @@ class Clock:
         """Up to where the log is read now, and was at the last measurement."""
         self._noted_ms: int | None = None
         self._vouched_ms: int | None = None
-        """The offset at the last measurement. The next one vouches for the writes between them only with the same."""
-        self._has_stepped = False
+        """The offset at the last measurement; None if a probe is due."""
 
     @property
     def ahead_s(self) -> float | None:
@@ -68,9 +74,9 @@ class Clock:
         return self._noted_ms / 1000 if self._noted_ms and abs(self._noted_ms) > STEP_MS_MAX else None
 
     @property
-    def is_recorded(self) -> bool:
-        """Whether this leader has measured, and the store has all that it knows."""
-        return self._noted_ms is not None and self._recorded == self._wanted
+    def revision(self) -> int | None:
+        """Up to which the store has all that the bucket shows of the times; None until this leader has measured."""
+        return self._since.revision if self._noted_ms is not None and self._recorded == self._wanted else None
 
     def on_read(self, read: LogRead, entries: Sequence[Entry], last: Point, written: int) -> None:
         """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
@@ -82,29 +88,27 @@ class Clock:
         elif write := next(inherited, None):
             self._inherited = self._inherited[0] if self._inherited else time_of(write) or 0, last
         self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
-        if read.unix_ms is not None:
-            step_ms = self._step_ms(read.unix_ms - self._tasks.now) * (last.revision > self._since.revision)
-            if step_ms and not self._has_stepped:
-                step = ClockError(self._since.revision, last.revision, 0, read.unix_ms - min(step_ms, 0))
-                self._steps = [*self._steps[-CLOCK_ERRORS_MAX:], step]
-            self._has_stepped = bool(step_ms)
+        for at in [at for at, each in enumerate(entries) if has_jumped_time(each)][-1:]:
+            if max(self._written, last_write(entries[:at])) > self._since.index:
+                self._before_jump = Measurement(self._since, last, None)
         self._reads, self._applied, self._last, self._written = self._reads + 1, read.applied, last, written
         self._recorded = read.clock_errors
         self._merge()
 
-    def _step_ms(self, offset_ms: int) -> int:
-        """Return how far the clock was set ahead since the last measurement; 0 for a step within the tolerance."""
-        step_ms = 0 if self._vouched_ms is None else offset_ms - self._vouched_ms
-        return step_ms if abs(step_ms) > STEP_MS_MAX else 0
+    def on_listing(self, history: History) -> None:
+        """Somebody can have deleted a note. The last one stands for this term."""
+        own = self._measured[-1:] if self._noted_ms is not None else []
+        gone = [each for each in own if each not in measurements(history)]
+        self._missing = self._missing or gone or without_note(history, unpack_errors(self._recorded))
 
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
-        self._since, self._unnoted = since, unmeasured(history)
+        self._generation, self._since, self._unnoted = history.generation, since, unmeasured(history)
         if since.revision > 1 and all(each.ahead_ms is None for each in measurements(history)):
             self._unnoted = [Measurement(NOWHERE, since, None)]
         self._learn(*measurements(history))
         self._tasks.add("record", self._keep_recording(), self._tasks.now)
-        self._tasks.add("clock", self._keep_measuring(history.generation, is_held), self._tasks.now)
+        self._tasks.add("clock", self._keep_measuring(is_held), self._tasks.now)
 
     def _learn(self, *measured: Measurement) -> None:
         """As without a backup, the history answers the times from before the generation."""
@@ -119,9 +123,11 @@ class Clock:
     def _merge(self) -> None:
         """The store also has the errors of earlier generations, and of notes that are gone."""
         errors = [each for each in self._errors if max(each[:2]) <= self._last.revision]  # anybody can add a note
-        own = {each._replace(last=0) for each in (*errors, *self._steps)}
+        own = {each._replace(last=0) for each in errors}
         others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
-        self._wanted = pack_errors([*others, *errors, *self._steps[-1:] * self._has_stepped])
+        self._wanted = pack_errors(
+            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors]
+        )
 
     def _keep_recording(self) -> Task[None]:
         """Repeat a confirmation while the doubt lasts, because only the entries after it can end that."""
@@ -130,76 +136,99 @@ class Clock:
             if is_confirming or self._wanted != self._recorded:
                 check = ClockCheck(self._wanted, *self._confirmed * is_confirming)
                 self._tasks.tell_raft(RecordClocks(check=check.pack()))
+            if self._missing:
+                yield from self._write(self._missing.pop())
             yield self._retry_ms
 
-    def _keep_measuring(self, generation: Generation, is_held: Callable[[], bool]) -> Task[None]:
+    def after_upload(self, file: LogFile, began: int) -> Task[None]:
+        """Measure by a file whose request has begun at this time. A stop waits for this, but not for a probe."""
+        unknown, self._before_jump, offset_ms, stored_ms = self._before_jump, None, self._offset_ms, 0
+        is_measurable = self._has_writes and self._noted_ms is not None and offset_ms is not None
+        took_ms = self._tasks.now - began
+        with suppress(NodeError):
+            stored_ms = (yield partial(self._archive.time_of, file)) if unknown or is_measurable else 0
+        if unknown:
+            self._since = max(self._since, unknown.at)
+            yield from self._note(unknown._replace(until_ms=stored_ms and stored_ms + NOISE_MS))
+        if not is_measurable or offset_ms is None or not stored_ms:
+            return
+        if self._differs(ahead_ms := self._ahead_ms(began + offset_ms - stored_ms, began, took_ms)):
+            # The offset can be out of date, as after a suspend. A probe sees that.
+            since, self._since, self._vouched_ms = self._since, file.last, None
+            self._tasks.hurry("clock")
+            yield from self._note(Measurement(since, file.last, ahead_ms))
+        elif took_ms <= PROBE_MS_MAX:
+            self._since = max(self._since, file.last)
+
+    @property
+    def _has_writes(self) -> bool:
+        return self._written > self._since.index or self._last.revision > self._since.revision
+
+    def _keep_measuring(self, is_held: Callable[[], bool]) -> Task[None]:
         pause_ms = self._retry_ms
         while True:
-            has_changed = self._written > self._since.index or self._last.revision > self._since.revision
-            if self._offset_ms is None or is_held() or not (has_changed or self._is_unknown(self._offset_ms)):
+            offset_ms, vouched_ms = self._offset_ms, self._vouched_ms
+            has_stepped = vouched_ms is None or abs((offset_ms or 0) - vouched_ms) > STEP_MS_MAX
+            if offset_ms is None or is_held() or not (has_stepped or self._has_writes):
                 yield self._retry_ms if self._reads else POLL_MS
                 continue
             is_measured = False
             with suppress(NodeError):  # the uploads report a bucket that fails
-                is_measured = yield from self._measure(generation, self._offset_ms)
+                is_measured = yield from self._measure(offset_ms)
             yield self._interval_ms if is_measured else pause_ms
             pause_ms = self._retry_ms if is_measured else min(2 * pause_ms, self._interval_ms // 10 + self._retry_ms)
 
-    def _is_unknown(self, offset_ms: int) -> bool:
-        return self._noted_ms is None or bool(self._step_ms(offset_ms))
-
-    def _measure(self, generation: Generation, offset_ms: int) -> Task[bool]:
+    def _measure(self, offset_ms: int) -> Task[bool]:
         began, last = self._tasks.now, self._last
-        probe = yield partial(self._archive.write_note, generation, "probe", began + offset_ms)
+        probe = yield partial(self._archive.write_note, self._generation, "probe", began + offset_ms)
         took_ms = self._tasks.now - began
         stored_ms = yield partial(self._archive.take_probe, probe)
-        least_ms, most_ms = (each + offset_ms - stored_ms for each in (began, self._tasks.now))
-        if not stored_ms or (took_ms > PROBE_MS_MAX and most_ms - least_ms > SLOW_MS_MAX):
+        if not stored_ms or (took_ms > PROBE_MS_MAX and self._tasks.now - began > SLOW_MS_MAX):
             return False
-        is_quick = took_ms <= PROBE_MS_MAX
-        ahead_ms = least_ms + took_ms // 2 if is_quick else min(max(self._noted_ms or 0, least_ms), most_ms)
-        step_ms = self._step_ms(offset_ms) if last.revision > self._since.revision else 0
-        if step_ms or self._differs(ahead_ms):
+        if self._differs(ahead_ms := self._ahead_ms(began + offset_ms - stored_ms, began, took_ms)):
             yield from self._catch_up()
             if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
                 return False  # the clock has jumped, the machine was suspended, or raft's answer has waited
             # Nothing tells how long before the generation the clock was already wrong.
             since = self._since if any(each.ahead_ms is not None for each in self._measured) else NOWHERE
-            yield from self._note_unmeasured(generation, self.leads_since + offset_ms, ahead_ms)
-            self._confirm(began + offset_ms, ahead_ms)
-            if step_ms and self._differs(ahead_ms - step_ms):  # the step can have ended an error, as after a pause
-                yield from self._note(generation, Measurement(since, since, ahead_ms - step_ms))
-            yield from self._note(generation, Measurement(since, last := self._last, ahead_ms))
-        else:  # somebody can have deleted it
-            yield partial(self._archive.write_measurement, generation, self._measured[-1])
-        self._since, self._vouched_ms, self._has_stepped = last, offset_ms, False
-        self._merge()
+            yield from self._note_unmeasured(self.leads_since + offset_ms, ahead_ms)
+            yield from self._note(Measurement(since, last := self._last, ahead_ms))
+        self._since, self._vouched_ms = max(self._since, last), offset_ms
         return True
 
-    def _confirm(self, unix_ms: int, ahead_ms: int) -> None:
-        """A bucket that has seen the clock ahead has one of its own, unlike a folder on this machine."""
-        seen = [each for each in self._measured if each.ahead_ms is not None and each.since != each.at]
-        was_ahead_ms = max(seen, key=lambda each: each.at).ahead_ms or 0 if seen else 0
-        if abs(ahead_ms) <= STEP_MS_MAX < was_ahead_ms:
-            self._confirmed, self._confirms_until = (unix_ms, was_ahead_ms), self._tasks.now + CONFIRMING_MS
+    def _ahead_ms(self, least_ms: int, began: int, took_ms: int) -> int:
+        """Return the result of a request. That of a slow one is the nearest to the last result that it allows."""
+        most_ms = least_ms + self._tasks.now - began
+        return least_ms + took_ms // 2 if took_ms <= PROBE_MS_MAX else min(max(self._noted_ms or 0, least_ms), most_ms)
 
     def _differs(self, ahead_ms: int) -> bool:
         return self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS
 
-    def _note(self, generation: Generation, measured: Measurement) -> Task[None]:
-        yield partial(self._archive.write_measurement, generation, measured)
-        self._noted_ms = measured.ahead_ms
+    def _note(self, measured: Measurement) -> Task[None]:
+        """A bucket that has seen the clock ahead has one of its own, unlike a folder on this machine."""
+        if measured.ahead_ms is not None:
+            seen = sorted((each.at, each.ahead_ms) for each in self._measured if each.ahead_ms is not None)
+            if seen and self._offset_ms is not None and abs(measured.ahead_ms) <= STEP_MS_MAX < seen[-1][1]:
+                self._confirmed = self._tasks.now + self._offset_ms, seen[-1][1]
+                self._confirms_until = self._tasks.now + CONFIRMING_MS
+            self._noted_ms = measured.ahead_ms
         self._learn(measured)
+        yield from self._write(measured)
 
-    def _note_unmeasured(self, generation: Generation, began_ms: int, ahead_ms: int) -> Task[None]:
+    def _write(self, measured: Measurement) -> Task[None]:
+        try:
+            yield partial(self._archive.write_measurement, self._generation, measured)
+        except NodeError:
+            self._missing.append(measured)
+
+    def _note_unmeasured(self, began_ms: int, ahead_ms: int) -> Task[None]:
         """This leader has begun at `began_ms` by its own clock, which vouches only for the writes just before that."""
         if self._inherited and began_ms - self._inherited[0] > JUMP_MS:
             self._unnoted.append(Measurement(self._since, self._inherited[1], None))
         self._inherited = None
         while self._unnoted:
-            unknown = self._unnoted[0]
-            unknown = unknown if unknown.ahead_ms else unknown._replace(until_ms=began_ms - ahead_ms)
-            yield partial(self._archive.write_measurement, generation, unknown)
+            unknown = self._unnoted[0]._replace(until_ms=began_ms - ahead_ms)
+            yield partial(self._archive.write_measurement, self._generation, unknown)
             del self._unnoted[0]
             self._learn(unknown)
 

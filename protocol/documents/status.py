@@ -195,7 +195,7 @@ class BackupProgress(Document):
     generation: Annotated[int | None, Gauge("actd_backup_generation")] = None
     pauses_serving: Annotated[bool | None, Gauge("actd_backup_pauses_serving")] = None
     clock_ahead_s: Annotated[float | None, Gauge("actd_backup_clock_offset_seconds")] = None
-    is_clock_recorded: Annotated[bool | None, Gauge("actd_backup_clock_recorded")] = None
+    clock_revision: Annotated[int | None, Gauge("actd_backup_clock_revision")] = None
 
     @property
     def end(self) -> tuple[int, int, int, int]:

@@ -90,7 +90,7 @@ class CompareStores(LocalMessage):
 
 
 class RecordClocks(LocalMessage):
-    """Through raft to the gateway: propose this packed `ClockCheck`. `LogRead` shows when the store has it."""
+    """The leader's gateway is to propose this packed `ClockCheck`. Without a backup, the applier sends it."""
 
     check: bytes
 

@@ -52,7 +52,7 @@ from storage.mvcc.records import (
     request_bounds,
 )
 from storage.mvcc.sizes import SizesRequest, sizes_slices
-from storage.mvcc.stamps import contradiction, revisions_at
+from storage.mvcc.stamps import contradictions, revisions_at
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
 from storage.mvcc.txn import is_serializable
@@ -312,11 +312,17 @@ def _revision_at(store: MvccStore, time: Time) -> RevisionAt:
     first, last = revisions_at(store.engine, store.state(), time.unix_ms, time.now_ms)
     if store.follows and last == store.revision:  # the source's next writes may be on their way
         last = 0
+    errors = [
+        each for found in {first, last} for each in contradictions(store.engine, store.state(), time.unix_ms, found)
+    ]
+    between = min([first, *[each.after for each in errors]]), last and max([last, *[each.last for each in errors]])
     if first != last:
-        return RevisionAt(between=(first, last))
-    if error := contradiction(store.engine, store.state(), time.unix_ms, last):
-        return RevisionAt(between=(error.after, error.last), by_cluster=last, ahead_ms=error.ahead_ms)
-    return RevisionAt(revision=last)
+        return RevisionAt(between=between)
+    return (
+        RevisionAt(between=between, by_cluster=last, ahead_ms=errors[0].ahead_ms)
+        if errors
+        else RevisionAt(revision=last)
+    )
 
 
 def _slices(store: MvccStore, kind: int, body: bytes, header: bytes, identity: Identity) -> tuple[Slices, int]:

@@ -15,11 +15,12 @@ Invariants: the rows depend only on the log, so nothing is concluded from one th
 Outside of doubtful stretches their times never decrease. Hash checks cover them, but not etcd's hashes and sizes.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 from struct import Struct
 from typing import Final, NamedTuple
 
-from protocol.clocks import ClockCheck, ClockError, pack_errors, unpack_errors
+from protocol.clocks import ClockCheck, ClockError, unpack_errors
 from protocol.entries import STEP_MS_MAX, ZONES_MS, Entry, EntryKind, has_doubtful_time, has_jumped_time, time_of
 from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
@@ -138,9 +139,6 @@ class StampWriter:
         unix_ms = time_of(entry)
         if entry.kind == _NOOP and version >= V0_4:  # it has no time, so the next one is the first of its term
             self._unwritten.changes[TERM_START_KEY] = b"1"
-            if self.clock_errors:  # this leader can have another clock, and no backup to tell of it
-                ended = [each._replace(last=each.last or self._written) for each in unpack_errors(self.clock_errors)]
-                self.record(ClockCheck(pack_errors(ended)))
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
             return
@@ -452,8 +450,8 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     return first, low
 
 
-def contradiction(engine: Engine, state: StoreState, unix_ms: int, found: int) -> ClockError | None:
-    """Return an error by which the time can mean other revisions than `found`, with the first and last of them."""
+def contradictions(engine: Engine, state: StoreState, unix_ms: int, found: int) -> Iterator[ClockError]:
+    """Yield each error by which the time can mean other revisions than `found`, with the first and last of them."""
     for error in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b""):
         first, last = max(error.after, 1), min(error.last or state.revision, state.revision)
         if 0 < error.until_ms <= unix_ms:  # they were all made by then, whatever their times say
@@ -464,8 +462,7 @@ def contradiction(engine: Engine, state: StoreState, unix_ms: int, found: int) -
                 other = min(max(revisions_at(engine, state, unix_ms + error.ahead_ms)[error.ahead_ms > 0], first), last)
             first, last = min(found, other), max(found, other)
         if first <= found <= last and first != last:
-            return error._replace(after=first, last=last)
-    return None
+            yield error._replace(after=first, last=last)
 
 
 def revisions_before(engine: Engine, state: StoreState, step_ms: int, count: int) -> list[int]:

@@ -33,9 +33,10 @@ METHODS: Final = (
 
 
 def register(core: Core) -> None:
-    """Propose what the backup has measured. It repeats that until the store has it, so a refusal needs no answer."""
+    """Propose what is known of the leader's clock. That comes again until the store has it, so no answer is needed."""
 
     def record(message: RecordClocks) -> None:
-        core.propose(CommandKind.CLOCK_CHECK, message.check, lambda _code, _body: None)
+        if core.leader == core.identity.member:
+            core.propose(CommandKind.CLOCK_CHECK, message.check, lambda _code, _body: None)
 
     core.handlers.add(RecordClocks, record)

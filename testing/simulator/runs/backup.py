@@ -10,7 +10,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from actors.backup.actor import BackupActor, Pace
+from actors.backup.actor import BackupActor
+from actors.backup.pace import Pace
 from actors.runtime.actor import Actor
 from backup.archive import Archive
 from backup.catalog import ArchiveError, History, Target

@@ -11,7 +11,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from actors.backup.actor import BackupActor, Pace
+from actors.backup.actor import BackupActor
+from actors.backup.pace import Pace
 from actors.runtime.actor import Actor
 from backup import names
 from backup.archive import Archive
@@ -181,7 +182,7 @@ class _Connection:
 
     def __init__(self, bucket: SharedBucket, timeline: int) -> None:
         self._bucket, self._timeline = bucket, timeline
-        self.list, self.get, self.put = bucket.list, bucket.get, bucket.put
+        self.list, self.get, self.put, self.time_of = bucket.list, bucket.get, bucket.put, bucket.time_of
 
     def delete(self, name: str) -> None:
         self._bucket.deleter = self._timeline

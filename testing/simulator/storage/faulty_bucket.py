@@ -31,6 +31,9 @@ class MemoryBucket(dict[str, bytes]):
     def put(self, name: str, data: bytes) -> None:
         self[name], self.stored_ms[name] = data, self.unix_ms()
 
+    def time_of(self, name: str) -> int:
+        return self.stored_ms.get(name, 0)
+
     def delete(self, name: str) -> None:
         self.pop(name, None)
 
@@ -91,6 +94,10 @@ class FaultyBucket:
 
     def put(self, name: str, data: bytes) -> None:
         self._request(partial(self._files.put, name, data), puts=True)
+
+    def time_of(self, name: str) -> int:
+        self._request(puts=False)
+        return self._files.time_of(name)
 
     def delete(self, name: str) -> None:
         self._request(partial(self._files.delete, name), puts=False)

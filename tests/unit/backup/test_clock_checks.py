@@ -1,8 +1,11 @@
 """A backup actor, its bucket and a store together: what the bucket shows of the clock reaches the history."""
 
 import random
+import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -11,15 +14,19 @@ from test_archive import HOUR_MS, World
 
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
+from actors.applier.reports import AppliedReports
 from actors.backup.actor import BackupActor
 from actors.raft.probes import SETTLE_MS
 from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground, Send
 from backup.archive import Archive
+from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, Target
+from backup.clocks import measurements
 from backup.names import Measurement, Point
 from backup.reading import check_clock
 from config.backup import BackupConfig
+from config.cluster import RaftConfig
 from protocol.clocks import CLOCK_ERRORS_MAX, ClockCheck, ClockError, pack_errors, unpack_errors
 from protocol.commands import EMPTY_BATCH, CommandKind, Origin, encode_batch
 from protocol.documents.history import Time
@@ -27,10 +34,12 @@ from protocol.documents.rpc import encode
 from protocol.entries import EntryKind, with_time
 from protocol.errors import Corruption
 from protocol.message import Message
+from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_backup import LogRead, ReadLog, RecordClocks
 from raft.configuration import Configuration
 from storage.etcd.requests import as_node
 from storage.mvcc.reads import _revision_at
+from testing.simulator.storage.faulty_bucket import FaultyBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.recorder import GENERATION
 from testing.simulator.storage.store_driver import MEMBER
@@ -42,7 +51,7 @@ YEAR_MS = 365 * 24 * HOUR_MS
 class Node:
     """An only member, with a script in the place of raft and the gateway. It writes a key each five seconds."""
 
-    def __init__(self, *, shares_clock: bool = False) -> None:
+    def __init__(self, *, shares_clock: bool = False, interval: str = "1s") -> None:
         """If it `shares_clock`, the bucket is a folder on its own machine."""
         self.world = world = World()
         self.true_ms, self.error_ms, world.unix_ms = world.unix_ms, 0, None
@@ -51,18 +60,34 @@ class Node:
         world.measure(0)
         self.made_ms: dict[int, int] = {}
         self._now = self._settled_at = 0
+        self._config = BackupConfig(url="s3://scripted", interval=interval)
+        self.is_away = False
+        """The bucket fails each request."""
 
-    def boot(self, error_ms: int, *, has_backup: bool = True) -> None:
+    def boot(self, error_ms: int) -> None:
         world = self.world
         self.true_ms, self.error_ms, self._settled_at = self.true_ms + 20_000, error_ms, 0
         world.term, world.unix_ms = world.term + 1, None
         world.apply(EntryKind.NOOP, b"")
-        config, arguments = BackupConfig(url="s3://scripted"), {"name": "backup-1", "term": world.term}
-        parts = Archive(world.bucket), world.disk, partial(SimEngine, world.disk)
-        self.actor = BackupActor(GENERATION.cluster, MEMBER, config, *parts, arguments)
+        self.start_actor()
+
+    def start_actor(self) -> None:
+        world = self.world
+        arguments = {"name": "backup-1", "term": world.term, "inherited": world.point.index}
+        bucket = FaultyBucket(world.bucket, Mock(request=self._request), print)
+        parts = Archive(bucket), world.disk, partial(SimEngine, world.disk)
+        self.actor = BackupActor(GENERATION.cluster, MEMBER, self._config, *parts, arguments)
         self._mailbox: list[Message] = []
-        if has_backup:
-            self.actor.start(self._now)
+        self.actor.start(self._now)
+
+    def _request(self, _wait: object, change: Callable[[], None] = lambda: None, **_puts: bool) -> None:
+        if self.is_away:
+            raise BucketFailed("refused")
+        change()
+
+    def stop(self) -> None:
+        self._mailbox.append(StopActor())
+        self.run(1, writes=False)
 
     def pause(self, duration_ms: int) -> None:
         self.true_ms, self.error_ms = self.true_ms + duration_ms, self.error_ms - duration_ms
@@ -139,7 +164,7 @@ def test_right_clock_adds_no_entry() -> None:
     revisions = node.run(70)
     assert node.world.point.index == before + len(revisions)
     assert node.exact(revisions) == revisions[:-1]
-    assert node.actor._clock.is_recorded
+    assert node.actor._clock.revision == revisions[-1]
 
 
 @pytest.mark.parametrize("error_s", [-12, 12])
@@ -153,9 +178,21 @@ def test_history_knows_a_wrong_clock_also_after_a_start_without_the_bucket(error
     with pytest.raises(DoubtfulTime, match=f"clock was 12 ?s {'behind' if error_s < 0 else 'ahead of'}"):
         _read_revision(encode(_revision_at(node.world.store, Time(unix_ms=node.made_ms[wrong[2]]))))
     node.world.restart()
-    node.boot(0, has_backup=False)
+    node.is_away = True
+    node.boot(1000 * error_s)
     after = node.run(20)
-    assert [node.in_history(each) for each in (before[1], wrong[2], after[1])] == [before[1], None, after[1]]
+    assert [node.in_history(each) for each in (before[1], wrong[2], after[1])] == [before[1], None, None]
+
+
+def test_member_without_a_backup_ends_the_errors_that_last() -> None:
+    node, effects = Node(), []
+    node.boot(12_000)
+    revision = node.run(10)[-1]
+    reports = AppliedReports(Mock(backup=None, raft=RaftConfig(), compaction=Mock(auto_retention_ms=0)))
+    reports.start(0)
+    reports.end_turn(node.world.store, 0, effects)
+    node._answer(effects[-1].message)
+    assert [each.last for each in unpack_errors(node.world.store.clock_errors)] == [revision]
 
 
 @pytest.mark.parametrize("error_ms", [2 * HOUR_MS, YEAR_MS])
@@ -198,24 +235,96 @@ def test_clock_that_goes_back_by_mistake_is_not_believed(way: str, *, shares_clo
     assert node.world.point.is_doubtful
 
 
-@pytest.mark.parametrize("end", ["boot", "loss"])
-def test_pause_just_before_the_end_of_a_term_gives_no_wrong_moment(end: str) -> None:
-    node = Node()
+@pytest.mark.parametrize("interval", ["1s", "1m"])
+@pytest.mark.parametrize("ends", ["", "stop", "step", "step stop", "step start_actor", "start_actor"])
+def test_pause_just_before_the_end_of_a_term_gives_no_wrong_moment(ends: str, interval: str) -> None:
+    node = Node(interval=interval)
     node.boot(0)
-    before = node.run(20)
-    node.pause(8000)
+    node.run(5)
+    node.run(600, writes=False)  # a step soon after the first write casts doubt on all
+    before = node.run(70)
+    node.pause(15_000)
     paused = node.run(20)
-    if end == "boot":
+    for end in ends.split():
+        getattr(node, end)(*[0] * (end == "step"))
+        node.run(2, writes=False)
+    assert {node.in_backup(each) for each in paused} == {None}, "if the machine is lost now"
+    node.boot(0)
+    after = node.run(70)
+    assert {before[1], after[1]}.issubset(node.exact([before[1], *paused, after[1]]))
+
+
+def test_first_measurement_vouches_for_no_write_before_a_step() -> None:
+    node = Node()
+    node.is_away = True
+    node.boot(0)
+    node.run(5)
+    node.run(700, writes=False)
+    node.pause(15_000)
+    paused = node.run(30)
+    node.step(0)
+    node.run(70)
+    node.is_away = False
+    after = node.run(20)
+    assert node.exact([*paused, after[1]]) == [after[1]]
+
+
+def test_step_casts_doubt_also_on_changes_that_make_no_revision() -> None:
+    node = Node(interval="1m")
+    node.boot(0)
+    node.run(5, writes=False)
+    node.pause(15_000)
+    node.run(1, writes=False)
+    node.world.grant(7)
+    node.step(0)
+    node.run(2, writes=False)
+    assert [each.ahead_ms for each in measurements(node.world.history())].count(None) == 1
+
+
+def test_note_of_an_earlier_leader_that_is_gone_is_replaced_from_the_store() -> None:
+    node = Node()
+    _, wrong, _, revisions = [node.boot(error_ms) or node.run(30) for error_ms in (0, -12_000, 0, 0)]
+    node.world.bucket.delete(next(name for name in node.world.bucket if "behind1" in name))
+    node.run(70, writes=False)
+    notes = [name for name in node.world.bucket if "/clock/" in name]
+    node.run(130, writes=False)
+    assert notes == [name for name in node.world.bucket if "/clock/" in name]
+    assert node.exact([*wrong, revisions[1]]) == [revisions[1]]
+
+
+def test_bounds_of_a_doubt_include_the_error_of_the_clock() -> None:
+    node = Node()
+    node.boot(-100_000)
+    node.run(5)
+    node.run(700, writes=False)
+    revision = node.run(120)[12]
+    node.step(0)
+    node.run(130)
+    unix_ms = node.made_ms[revision] + 2500
+    first, last = _revision_at(node.world.store, Time(unix_ms=unix_ms)).between
+    assert first <= revision <= last
+    with pytest.raises(ArchiveError) as refusal:
+        node.world.replay().point_at(GENERATION, Target(unix_ms=unix_ms))
+    first, last = map(int, re.search(r"from (\d+) to (\d+)", str(refusal.value)).groups())
+    assert first <= revision <= last
+
+
+def test_end_is_refused_if_only_a_note_is_left_of_the_log() -> None:
+    node = Node()
+    for _ in range(2):
         node.boot(0)
-        after = node.run(15)
-        assert node.exact(before[:2] + paused + after)[-2:] == after[:2]
-    assert [node.in_backup(each) for each in (before[1], paused[1])] == [before[1], None]
+        node.run(10)
+    for name in [name for name in node.world.bucket if "/log/" in name]:
+        node.world.bucket.delete(name)
+    with pytest.raises(ArchiveError, match="are gone"):
+        node.world.history().check_seen()
 
 
 @pytest.mark.parametrize(("made_s", "is_refused"), [(1, True), (60, False)])
 def test_history_refuses_a_time_before_a_write_that_was_made_by_then(made_s: int, *, is_refused: bool) -> None:
     node = Node()
-    node.boot(0, has_backup=False)
+    node.is_away = True
+    node.boot(0)
     revisions = node.run(20)
     error = ClockError(revisions[2], revisions[3], 0, node.made_ms[revisions[1]] + 1000 * made_s)
     node._answer(RecordClocks(check=ClockCheck(pack_errors([error])).pack()))
@@ -230,26 +339,21 @@ def test_added_note_spoils_no_time_of_later_revisions() -> None:
     assert [node.in_history(each) for each in revisions] == revisions
 
 
-def test_backup_that_was_copied_is_not_taken_for_late() -> None:
-    node = Node()
-    node.boot(0)
-    revisions = node.run(20)
-    bucket = node.world.bucket
-    bucket.stored_ms = {name: node.true_ms + HOUR_MS + 1000 * number for number, name in enumerate(sorted(bucket))}
-    assert node.exact(revisions) == revisions[:-1]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_time_is_exact_or_refused_after_any_accidents(seed: int) -> None:
-    rng, node = random.Random(seed), Node()
+    rng = random.Random(seed)
+    node = Node(interval=rng.choice(("1s", "1s", "30s")))
     node.boot(0)
     revisions = node.run(10)
-    for _ in range(4):
-        way = rng.choice(("boot", "step", "pause"))
-        error_ms = rng.choice((15_000, HOUR_MS) if way == "pause" else (0, 15_000, -15_000, HOUR_MS, -HOUR_MS, YEAR_MS))
-        getattr(node, way)(error_ms)
+    for _ in range(rng.randint(1, 4)):
+        node.is_away, way = rng.random() < 0.2, rng.choice(("boot", "step", "pause"))
+        errors_ms = {0, 15_000, -15_000, HOUR_MS, -HOUR_MS, YEAR_MS} - {node.error_ms}
+        getattr(node, way)(rng.choice((15_000, HOUR_MS) if way == "pause" else sorted(errors_ms)))
         revisions += node.run(rng.choice((10, 40, 130)))
+        if rng.random() < 0.2:
+            node.start_actor()
+    node.is_away = False
     node.boot(0)
     node.run(10)
     node.exact(rng.sample(revisions, min(len(revisions), 20)))

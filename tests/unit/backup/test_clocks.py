@@ -20,7 +20,6 @@ from backup.catalog import NOWHERE, ArchiveError, History, Target
 from backup.clocks import clock_warning, measurements, misleading, unmeasured
 from backup.reading import check_clock
 from commands.backup import fixed_moment
-from protocol.clocks import unpack_errors
 from protocol.documents.status import BackupProgress
 from protocol.entries import EntryKind
 from protocol.errors import ConfigError
@@ -72,23 +71,6 @@ def test_step_is_noted_drift_at_the_next_write_and_a_steady_clock_only_once() ->
     assert leader.wait(62_000) == [0, -30], "but it sends nothing without a step"
     leader.write()
     assert sorted(leader.wait(3000)) == [-35, -30, 0]
-
-
-@pytest.mark.parametrize("pause_s", [20, -20])
-def test_error_that_a_step_ends_between_two_measurements_is_noted(pause_s: int) -> None:
-    """Both clocks of a paused machine stand still, and only the step that sets one of them shows that."""
-    leader = Timed(0)
-    leader.wait(2000)
-    leader.bucket.unix_ms = lambda: START_MS + leader._now + 1000 * pause_s
-    leader.write()
-    leader.ahead_ms = 1000 * pause_s
-    revisions = [leader.store.point.revision - back for back in (1, 0)]
-    for wait_ms, noted, ahead_s in ((2000, [0], 0), (62_000, [0, -pause_s, 0], -pause_s)):
-        assert sorted(leader.wait(wait_ms)) == sorted(noted)
-        stretches = [(*each[:2], round(each.ahead_ms / 1000)) for each in unpack_errors(leader._actor._clock._wanted)]
-        assert (*revisions, ahead_s) in stretches
-    leader.write()
-    assert len(leader.wait(62_000)) == 3
 
 
 def test_note_that_has_vanished_is_written_again() -> None:
@@ -212,7 +194,7 @@ def test_leader_vouches_only_for_the_writes_just_before_it(way: str, later_s: in
         clock.start(history, since, bool)
         read = Mock(unix_ms=None, is_cut=way == "cut", clock_errors=b"")
         clock.on_read(read, world.entries[-1:] * (way == "log"), world.point, 0)
-    for step in clock._note_unmeasured(GENERATION, began_ms, 0):
+    for step in clock._note_unmeasured(began_ms, 0):
         step()
     assert [each.until_ms for each in clock._errors] == [began_ms] * (is_noted and way in ("log", "cut"))
     for unix_ms, is_unsure in ((began_ms - 1, is_noted), (began_ms, False)):
@@ -248,12 +230,23 @@ def test_measurements_stay_as_long_as_their_moments() -> None:
     assert [each.ahead_ms for each in measurements(world.history())] == [2000, 3000, 4000, 5000]
 
 
-@pytest.mark.parametrize("is_recorded", [False, True])
-def test_undo_is_refused_until_the_log_has_a_measurement(*, is_recorded: bool) -> None:
-    backup = BackupProgress(generation=1, is_clock_recorded=is_recorded)
-    client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=backup)))
-    with patch("actd.clocks.MEASURING_S", 0), nullcontext() if is_recorded else pytest.raises(DoubtfulTime):
-        asyncio.run(await_measurement(client, datetime.now(UTC)))
+@pytest.mark.parametrize(
+    ("generation", "measured", "is_for_writing", "is_refused"),
+    [
+        (1, 5, True, False),
+        (1, 4, True, True),
+        (None, None, True, True),
+        (1, None, False, True),
+        (None, None, False, False),
+    ],
+)
+def test_undo_is_refused_until_the_log_has_a_measurement(
+    generation: int | None, measured: int | None, *, is_for_writing: bool, is_refused: bool
+) -> None:
+    backup = BackupProgress(generation=generation, clock_revision=measured)
+    client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=backup)), revision_at=AsyncMock(return_value=5))
+    with patch("actd.clocks.MEASURING_S", 0), pytest.raises(DoubtfulTime) if is_refused else nullcontext():
+        asyncio.run(await_measurement(client, datetime.now(UTC), is_for_writing=is_for_writing))
 
 
 @pytest.mark.parametrize("to", ["1m ago", "now", "14:05"])

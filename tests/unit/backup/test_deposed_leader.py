@@ -12,7 +12,8 @@ from unittest.mock import Mock, patch
 import pyrage
 import pytest
 
-from actors.backup.actor import SOON_MS, STOP_MS_MAX, STOP_WITHOUT_DISK_MS_MAX, BackupActor, Pace
+from actors.backup.actor import SOON_MS, STOP_MS_MAX, STOP_WITHOUT_DISK_MS_MAX, BackupActor
+from actors.backup.pace import Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive

@@ -53,7 +53,7 @@ def test_loss_of_any_files_before_the_last_copy_is_noticed_once(*, is_time_sure:
 @pytest.mark.parametrize("was_cut", [False, True])
 def test_log_file_that_vanishes_between_two_leaders_is_noticed_once(*, was_cut: bool) -> None:
     world = World()
-    _, noted = look(world, About(keep_ms=HOUR_MS))
+    _, noted = look(world, About(keep_ms=HOUR_MS, voters=(1,)))
     _, missing, _ = world.seconds(3)
     world.bucket.delete(missing.name)
     if was_cut:

@@ -342,7 +342,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_backup_generation": "The generation that the leader writes, once it has compared it with its log.",
             "actd_backup_pauses_serving": "1 while an only voter with restore_at_start waits for the bucket.",
             "actd_backup_clock_offset_seconds": "Lead of the members' time on the bucket's, if over 2 s.",
-            "actd_backup_clock_recorded": "1 once the log has the leader's measurement of its clock.",
+            "actd_backup_clock_revision": "Up to here, the log has what the bucket shows of the times.",
             "actd_backup_branches": "Other generations of this cluster id, for which a restore would ask.",
             "actd_backup_verified_timestamp_seconds": "Unix time of this leader's last successful verification.",
             "actd_backup_verification_failed": "1 if the last verification has found the backup damaged.",
