@@ -70,14 +70,13 @@ def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
 
 
 def without_note(history: History, errors: list[ClockError]) -> list[Measurement]:
-    """Return a note for each error of the store that a restore would not know, because its own note is gone."""
+    """Return a note for each ended error of the store that a restore would not know, because its own note is gone."""
     known, points, found = wrong_clocks(measurements(history)), history.points, []
     for after, last, _, until_ms in errors if history.spans else ():
-        end = last or points[-1].revision
-        is_known = any(each.after.revision <= after and end <= (each.last or points[-1]).revision for each in known)
-        if not is_known and history.spans[0].first.revision < end <= points[-1].revision:
+        is_known = any(each.after.revision <= after and last <= (each.last or points[-1]).revision for each in known)
+        if not is_known and history.spans[0].first.revision < last <= points[-1].revision:
             since = max([at for at in points if at.revision <= after], default=NOWHERE)
-            found.append(Measurement(since, min(at for at in points if at.revision >= end), None, until_ms))
+            found.append(Measurement(since, min(at for at in points if at.revision >= last), None, until_ms))
     return found
 
 

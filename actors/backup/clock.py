@@ -45,6 +45,8 @@ class Clock:
         """When the actor has started, on the monotonic clock."""
         self._term, self._generation = term, Generation(ClusterId(0), 0)
         self._errors: list[ClockError] = []
+        self._others: list[ClockError] = []
+        """Those of the notes, and those that only the store has."""
         self._before_jump: Measurement | None = None
         """Writes that wait for their upload. The clock of a paused machine is behind until a jump sets it."""
         self._missing: list[Measurement] = []
@@ -96,10 +98,11 @@ class Clock:
         self._merge()
 
     def on_listing(self, history: History) -> None:
-        """Somebody can have deleted a note. The last one stands for this term."""
-        own = self._measured[-1:] if self._noted_ms is not None else []
-        gone = [each for each in own if each not in measurements(history)]
-        self._missing = self._missing or gone or without_note(history, unpack_errors(self._recorded))
+        """Have the notes written again that somebody has deleted. The store tells of those from before this actor."""
+        listed, kept = set(measurements(history)), history.spans[0].first.index if history.spans else 0
+        needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
+        own = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
+        self._missing = own or without_note(history, [each for each in self._others if each.last])
 
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
@@ -124,7 +127,7 @@ class Clock:
         """The store also has the errors of earlier generations, and of notes that are gone."""
         errors = [each for each in self._errors if max(each[:2]) <= self._last.revision]  # anybody can add a note
         own = {each._replace(last=0) for each in errors}
-        others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
+        self._others = others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
         self._wanted = pack_errors(
             [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors]
         )
@@ -142,23 +145,25 @@ class Clock:
 
     def after_upload(self, file: LogFile, began: int) -> Task[None]:
         """Measure by a file whose request has begun at this time. A stop waits for this, but not for a probe."""
-        unknown, self._before_jump, offset_ms, stored_ms = self._before_jump, None, self._offset_ms, 0
-        is_measurable = self._has_writes and self._noted_ms is not None and offset_ms is not None
-        took_ms = self._tasks.now - began
+        unknown, self._before_jump, stored_ms = self._before_jump, None, 0
+        offset_ms = self._offset_ms if self._has_writes and not self._needs_probe else None
+        is_quick = self._tasks.now - began <= PROBE_MS_MAX
         with suppress(NodeError):
-            stored_ms = (yield partial(self._archive.time_of, file)) if unknown or is_measurable else 0
+            stored_ms = (yield partial(self._archive.time_of, file)) if unknown or offset_ms else 0
         if unknown:
             self._since = max(self._since, unknown.at)
             yield from self._note(unknown._replace(until_ms=stored_ms and stored_ms + NOISE_MS))
-        if not is_measurable or offset_ms is None or not stored_ms:
-            return
-        if self._differs(ahead_ms := self._ahead_ms(began + offset_ms - stored_ms, began, took_ms)):
-            # The offset can be out of date, as after a suspend. A probe sees that.
+        elif offset_ms and stored_ms and self._differs(ahead_ms := self._nearest_ms(offset_ms - stored_ms, began)):
+            # The offset can be out of date, as after a suspend. Waiting for a probe also keeps the notes few.
             since, self._since, self._vouched_ms = self._since, file.last, None
-            self._tasks.hurry("clock")
             yield from self._note(Measurement(since, file.last, ahead_ms))
-        elif took_ms <= PROBE_MS_MAX:
+        elif offset_ms and stored_ms and is_quick:
             self._since = max(self._since, file.last)
+
+    @property
+    def _needs_probe(self) -> bool:
+        """Whether the clock has stepped, or raft's last answer has waited."""
+        return self._vouched_ms is None or abs((self._offset_ms or 0) - self._vouched_ms) > STEP_MS_MAX
 
     @property
     def _has_writes(self) -> bool:
@@ -167,14 +172,12 @@ class Clock:
     def _keep_measuring(self, is_held: Callable[[], bool]) -> Task[None]:
         pause_ms = self._retry_ms
         while True:
-            offset_ms, vouched_ms = self._offset_ms, self._vouched_ms
-            has_stepped = vouched_ms is None or abs((offset_ms or 0) - vouched_ms) > STEP_MS_MAX
-            if offset_ms is None or is_held() or not (has_stepped or self._has_writes):
+            if self._offset_ms is None or is_held() or not (self._needs_probe or self._has_writes):
                 yield self._retry_ms if self._reads else POLL_MS
                 continue
             is_measured = False
             with suppress(NodeError):  # the uploads report a bucket that fails
-                is_measured = yield from self._measure(offset_ms)
+                is_measured = yield from self._measure(self._offset_ms)
             yield self._interval_ms if is_measured else pause_ms
             pause_ms = self._retry_ms if is_measured else min(2 * pause_ms, self._interval_ms // 10 + self._retry_ms)
 
@@ -185,7 +188,9 @@ class Clock:
         stored_ms = yield partial(self._archive.take_probe, probe)
         if not stored_ms or (took_ms > PROBE_MS_MAX and self._tasks.now - began > SLOW_MS_MAX):
             return False
-        if self._differs(ahead_ms := self._ahead_ms(began + offset_ms - stored_ms, began, took_ms)):
+        middle_ms = began + took_ms // 2 + offset_ms - stored_ms
+        ahead_ms = middle_ms if took_ms <= PROBE_MS_MAX else self._nearest_ms(offset_ms - stored_ms, began)
+        if self._differs(ahead_ms):
             yield from self._catch_up()
             if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
                 return False  # the clock has jumped, the machine was suspended, or raft's answer has waited
@@ -196,10 +201,9 @@ class Clock:
         self._since, self._vouched_ms = max(self._since, last), offset_ms
         return True
 
-    def _ahead_ms(self, least_ms: int, began: int, took_ms: int) -> int:
-        """Return the result of a request. That of a slow one is the nearest to the last result that it allows."""
-        most_ms = least_ms + self._tasks.now - began
-        return least_ms + took_ms // 2 if took_ms <= PROBE_MS_MAX else min(max(self._noted_ms or 0, least_ms), most_ms)
+    def _nearest_ms(self, difference_ms: int, began: int) -> int:
+        """Return the possible result that is nearest to the last. The difference is the offset less the stored time."""
+        return min(max(self._noted_ms or 0, began + difference_ms), self._tasks.now + difference_ms)
 
     def _differs(self, ahead_ms: int) -> bool:
         return self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS
@@ -223,7 +227,7 @@ class Clock:
 
     def _note_unmeasured(self, began_ms: int, ahead_ms: int) -> Task[None]:
         """This leader has begun at `began_ms` by its own clock, which vouches only for the writes just before that."""
-        if self._inherited and began_ms - self._inherited[0] > JUMP_MS:
+        if self._inherited and abs(began_ms - self._inherited[0]) > JUMP_MS:
             self._unnoted.append(Measurement(self._since, self._inherited[1], None))
         self._inherited = None
         while self._unnoted:

@@ -254,6 +254,14 @@ def test_pause_just_before_the_end_of_a_term_gives_no_wrong_moment(ends: str, in
     assert {before[1], after[1]}.issubset(node.exact([before[1], *paused, after[1]]))
 
 
+def test_bucket_whose_servers_disagree_gets_few_notes() -> None:
+    node, rng = Node(), random.Random(1)
+    node.world.bucket.unix_ms = lambda: node.true_ms + rng.choice((0, 5000))
+    node.boot(0)
+    node.run(300)
+    assert len(measurements(node.world.history())) <= 12
+
+
 def test_first_measurement_vouches_for_no_write_before_a_step() -> None:
     node = Node()
     node.is_away = True
@@ -281,15 +289,19 @@ def test_step_casts_doubt_also_on_changes_that_make_no_revision() -> None:
     assert [each.ahead_ms for each in measurements(node.world.history())].count(None) == 1
 
 
-def test_note_of_an_earlier_leader_that_is_gone_is_replaced_from_the_store() -> None:
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_note_that_is_gone_is_replaced_once(*, is_stopped: bool) -> None:
     node = Node()
-    _, wrong, _, revisions = [node.boot(error_ms) or node.run(30) for error_ms in (0, -12_000, 0, 0)]
+    _, wrong, revisions = [node.boot(error_ms) or node.run(30) for error_ms in (0, -12_000, 0)]
+    assert None not in [each.ahead_ms for each in measurements(node.world.history())]
     node.world.bucket.delete(next(name for name in node.world.bucket if "behind1" in name))
+    if is_stopped:
+        node.boot(0)
     node.run(70, writes=False)
     notes = [name for name in node.world.bucket if "/clock/" in name]
     node.run(130, writes=False)
     assert notes == [name for name in node.world.bucket if "/clock/" in name]
-    assert node.exact([*wrong, revisions[1]]) == [revisions[1]]
+    assert node.exact([*wrong[:-1], revisions[1]]) == [revisions[1]]
 
 
 def test_bounds_of_a_doubt_include_the_error_of_the_clock() -> None:

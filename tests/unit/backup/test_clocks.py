@@ -177,7 +177,14 @@ def test_slow_bucket_still_shows_a_large_error() -> None:
 
 @pytest.mark.parametrize(
     ("way", "later_s", "is_noted"),
-    [("log", 3, False), ("log", 600, True), ("cut", 3, True), ("generation", 3, True), ("no note", 3, True)],
+    [
+        ("log", 3, False),
+        ("log", 600, True),
+        ("log", -600, True),
+        ("cut", 3, True),
+        ("generation", 3, True),
+        ("no note", 3, True),
+    ],
 )
 def test_leader_vouches_only_for_the_writes_just_before_it(way: str, later_s: int, *, is_noted: bool) -> None:
     """The earlier leader has measured once. Its clock can have stood still since, or another one has led."""
