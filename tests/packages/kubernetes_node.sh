@@ -3,8 +3,8 @@
 # network and processes, so that everything ends with it. It imports the images *.tar, of which one is localhost/pause.
 set -eu
 address=10.99.0.1
-for folder in /run /var/lib /var/log /usr/libexec /opt; do
-  mkdir -p ".$folder"
+for folder in /run /var/lib /var/log /usr/libexec /opt/cni /opt/containerd; do
+  mkdir -p ".$folder" "$folder"
   mount --bind ".$folder" "$folder"
 done
 mount --make-rshared /
