@@ -71,7 +71,7 @@ class Elections:
         self.lost = LOG_START
         """An entry that this member has had before its start, as another one knows. It votes as if it had that."""
         self.committed = LOG_START
-        """As `lost`, for an entry that another member has committed. No log without it can win (thesis, section 3.6.1),
+        """As `lost`, for an entry that another voter has committed. No log without it can win (thesis, section 3.6.1),
         unless a disk was rolled back."""
         self.terms_to_skip = 0
         """At the next campaign, unless a leader is known before. Copies of a cluster that start from the same state

@@ -119,8 +119,6 @@ class PeerGate:
             is_own = report.timeline == self._timelines.own and is_named(report.timeline)
             if is_own and self._divergence.on_report(core, report):
                 self._timelines.on_diverged(core, report)
-            elif is_own and self._divergence.is_proven(core, report):
-                self._timelines.on_witness(core, report, now)
             self._timelines.on_report(report, core, now)
 
         self._add_anonymous(handlers, members.on_join_request, peer.JoinRequest)

@@ -149,18 +149,15 @@ class Divergence:
             self._lacking = core.term, core.now
         return core.now - self._lacking[1] > CLAIM_ELECTION_TIMEOUTS * core.config.election_timeout_ms
 
-    def is_proven(self, core: Raft, report: TimelineReport) -> bool:
-        """An older history does not know the directory of a repaired member, but those of the others."""
-        stores = {self._actor.identity.store, *[each.store for each in core.configuration.members.values()]}
-        return any(report.proof(each) in report.proofs for each in stores - {NO_STORE})
-
     def on_report(self, core: Raft, report: TimelineReport) -> bool:
         """Return whether a member of this timeline has committed entries of another history.
 
         Raft may not reach it at its id or address.
         """
         index, their_ms = report.committed
-        if not self.is_proven(core, report):
+        # An older history does not know the directory of a repaired member, but those of the others.
+        stores = {self._actor.identity.store, *[each.store for each in core.configuration.members.values()]}
+        if not any(report.proof(each) in report.proofs for each in stores - {NO_STORE}):
             return False
         is_other = their_ms and index <= core.commit and core.log.time_at(index) not in (0, their_ms)
         is_other = is_other or (index > 0 and report.committed == self._witnessed)  # also after a cut

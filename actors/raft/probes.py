@@ -275,7 +275,7 @@ class PeerProbes:
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
             if isinstance(message, peer.DurablePingReply) and self._twin.has_asked(message):
                 link.shares_leader = message.has_leader and message.shares_leader
-                self.claims.on_reply(core, sender, message, now)
+                self.claims.on_commit(core, sender, message.committed, now)
                 if message.has_marks is not None:
                     self.on_marks(core, sender, message.has_marks)
             self._backup.on_fitness(core, self._of_voters(core), now)  # before a new leader's first upload

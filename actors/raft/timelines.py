@@ -1,9 +1,8 @@
 """This member's timeline, and its rivals: other timelines with its cluster id, or at one of its addresses.
 
 Raft hears nothing of a rival. The two exchange only `TimelineReport`s, which go to URLs instead of members, because
-either may not know the other's ids. A member calls only the addresses in its member table, in the one before its
-timeline, or of a member that keeps it from an election. It answers a call on its connection. A healthy cluster
-sends none. `actors.raft.verdict` decides the rest.
+either may not know the other's ids. A member calls only the addresses in its member table, or in the one before its
+timeline, and answers a call on its connection. A healthy cluster sends none. `actors.raft.verdict` decides the rest.
 
 Anybody can send a report, so what it claims counts only with a proof: a hash of a secret together with the sender's
 timeline and URLs. One secret is the id of this data directory, which only members and their copies know. The other is a
@@ -20,7 +19,7 @@ from actors.raft.arrival import Arrival, Call, arrival_of
 from actors.raft.echo import Echo
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
-from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, ANNOUNCED_URLS_MAX, PeerAddresses, is_silent
+from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
@@ -57,7 +56,7 @@ from protocol.timeline import (
     may_be_same,
     timeline_text,
 )
-from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, MemberId, Millis, Term
+from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, MemberId, Millis
 from protocol.urls import connect_urls, parse_peer_urls, parse_url
 from protocol.versions import V0_4
 from raft import membership
@@ -72,8 +71,6 @@ RIVAL_ELECTION_TIMEOUTS: Final = 10
 """A rival that is silent for so long is no longer shown. And so long a member with own writes looks for the others."""
 CALL_ELECTION_TIMEOUTS: Final = 6
 """Within so many, members that have lost their leader elect one, and that calls a silent member."""
-LEADERLESS_REPORTS: Final = 4
-"""In an election timeout. A member that starts listens for so long, and the first report only opens the connection."""
 SKIPPED_TERMS_BITS: Final = 12
 """Two copies of a cluster elect the same first term in one of 4,096 starts."""
 RIVALS_MAX: Final = 8
@@ -337,10 +334,8 @@ class Timelines:
         config, is_eager = core.config, now < self._eager_until
         # A member that restarts must hear of a recovery before it votes.
         is_urgent = is_eager or core.elections.abstains or self._may_be_left
-        is_witness = core.leader == NO_MEMBER and core.version >= V0_4 and core.commit > 0
-        pause_ms = config.election_timeout_ms // (LEADERLESS_REPORTS if is_witness else 1)
-        pause_ms = config.heartbeat_interval_ms if is_urgent else pause_ms
-        self._timer.set(Millis(now + pause_ms), deferrable=not (is_urgent or is_witness))
+        pause_ms = config.heartbeat_interval_ms if is_urgent else config.election_timeout_ms
+        self._timer.set(Millis(now + pause_ms), deferrable=not is_urgent)
         if self._deaf_until is not None and now >= self._deaf_until:
             self._deaf_until = None
             self._update_gate(core)
@@ -424,7 +419,6 @@ class Timelines:
             lineage=lineage,
             last=core.log.last,
             committed=(core.commit, core.log.time_at(core.commit)),
-            commit_term=core.log.term_at(core.commit) or Term(0),
             voter_changes=configuration.voter_changes,
             has_leader=_has_leader(core),
             age_ms=max(0, age_ms) if is_age_known else COUNT_MAX,
@@ -542,13 +536,6 @@ class Timelines:
         self._note_diverged(core, report.member, report.peer_urls)
         if report.ticket and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
-
-    def on_witness(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
-        """Note a proven report of this timeline. If it holds up elections, ask whether its log contradicts this one."""
-        if self._probes.claims.on_report(core, report, now) and self._can_report(core):
-            question = codec.encode(self._report(core).model_copy(update={"ticket": OPEN_TICKET}))
-            for url in connect_urls(report.peer_urls[:ANNOUNCED_URLS_MAX]):
-                self._actor.emit(SendToUrl(url, question))
 
     def on_contradicted(self, core: Raft, leader: MemberId) -> None:
         """As `on_diverged`, for a leader without our commits. Reports cannot show that after a cut, nor at 0.3."""

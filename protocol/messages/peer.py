@@ -475,7 +475,6 @@ class TimelineReport(Message):
     voter_changes: Count = 0
     """As in its committed configuration. Unlike an entry, that can still be compared after the logs are cut."""
     member: MemberId = NO_MEMBER
-    commit_term: Term = Term(0)
 
     def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
         """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.
