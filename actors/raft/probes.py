@@ -44,7 +44,8 @@ SETTLE_MS: Final = 60_000
 class _Link:
     def __init__(self, now: Millis) -> None:
         self.heard_at = self.replied_at = now
-        self.is_damaged = self.has_replied = self.shares_leader = False
+        self.is_damaged = self.has_replied = False
+        self.shares_leader_until = -1
         self.full_until = 0
         self.fitness = peer.Fitness()
         self.durable = LOG_START
@@ -166,7 +167,7 @@ class PeerProbes:
     def shares_leader(self, member: MemberId, now: Millis) -> bool:
         """Return whether the node at a member's address has just answered that it has this member's leader."""
         link = self._links.get(member)
-        return link is not None and link.shares_leader and now - link.replied_at <= SAMPLES * PING_INTERVAL_MS
+        return link is not None and now <= link.shares_leader_until
 
     def is_unheard(self, member: MemberId) -> bool:
         link = self._links.get(member)
@@ -274,7 +275,8 @@ class PeerProbes:
                 link.fitness = message.fitness
             link.has_replied, link.replied_at, round_trip_ms = True, now, now - message.sent_at
             if isinstance(message, peer.DurablePingReply) and self._twin.has_asked(message):
-                link.shares_leader = message.has_leader and message.shares_leader
+                shares_leader = message.has_leader and message.shares_leader
+                link.shares_leader_until = now + SAMPLES * PING_INTERVAL_MS if shares_leader else -1
                 self.claims.on_commit(core, sender, message.committed, now)
                 if message.has_marks is not None:
                     self.on_marks(core, sender, message.has_marks)

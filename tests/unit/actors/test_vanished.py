@@ -62,6 +62,17 @@ def test_other_history_is_not_at_the_address_of_a_member_that_shares_the_leader(
     assert bool(driver.actor.timelines.memory.sightings) != is_drill
 
 
+def test_reply_that_names_no_leader_renews_no_earlier_one() -> None:
+    """So an older directory answers a member that it does not know."""
+    driver = pinging_driver()
+    facts = {"sent_at": driver.now, "unix_ms": 0, "has_leader": True, "shares_leader": True}
+    driver.turn(peer.DurablePingReply(durable=LOG_START, asker=LOG_START, **facts), sender=N3)
+    driver.now += 10_000
+    driver.turn(peer.PingReply(sent_at=driver.now, unix_ms=0), sender=N3)
+    driver.actor.timelines.on_contradicted(raft_of(driver), N3)
+    assert driver.actor.timelines.memory.sightings
+
+
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("asks", ["the one that was seen", "another one", "first another one"])
 def test_only_the_request_of_the_history_that_was_seen_settles_it(asks: str, *, is_split: bool) -> None:
