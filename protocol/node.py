@@ -52,6 +52,8 @@ class Sighting(NamedTuple):
     """It had the timeline that was the own one then, so that id does not tell it from the right history."""
     is_hidden: bool = False
     """The directory that has last spoken at this address is not known to have that history."""
+    commit: int = 0
+    """An entry that it had committed when it was first seen; 0 if none is known."""
 
 
 @validated_by_position

@@ -527,9 +527,9 @@ class Timelines:
             self._judge(core, now)
 
     def _note_sight(self, core: Raft, rival: Rival, urls: tuple[str, ...], *, has_writes: bool) -> None:
-        timeline = rival.report.timeline
-        memory = after_report(self.memory, timeline, urls, is_rolled_back=rival.is_rolled_back)
-        self._remember(after_sight(memory, core.configuration, timeline, urls) if has_writes else memory)
+        report, table = rival.report, core.configuration
+        memory = after_report(self.memory, report, urls, is_rolled_back=rival.is_rolled_back)
+        self._remember(after_sight(memory, table, report.timeline, urls, report.committed[0]) if has_writes else memory)
 
     def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""

@@ -7,10 +7,11 @@ volume of another cluster, and so can the one with such a mark. Then only those 
 """
 
 from collections.abc import Collection
+from itertools import pairwise
 from typing import Final
 
 from protocol.damage import Damage
-from protocol.messages.peer import RepairRequest
+from protocol.messages.peer import RepairRequest, TimelineReport
 from protocol.node import Memory, Sighting
 from protocol.timeline import TimelineId
 from protocol.types import MemberId
@@ -19,29 +20,34 @@ from raft.configuration import Configuration
 SIGHTINGS_MAX: Final = 16
 
 
-def after_sight(memory: Memory, table: Configuration, timeline: TimelineId, urls: tuple[str, ...]) -> Memory:
-    """Return `memory` after a history at these addresses has shown writes that ours lacks."""
+def after_sight(
+    memory: Memory, table: Configuration, timeline: TimelineId, urls: tuple[str, ...], commit: int = 0
+) -> Memory:
+    """Return `memory` after a history at these addresses has shown writes that ours lacks, up to the entry `commit`."""
     is_split = timeline == memory.timeline
+    known = [each.peer_url for each in memory.sightings if each.timeline == timeline and not each.keeper]
     seen = [
-        Sighting(timeline, url, is_split=is_split, is_hidden=is_split)
-        for record in table.members.values()
+        Sighting(timeline, url, is_split=is_split, is_hidden=is_split, commit=commit)
+        for record in (table.members | table.awaited()).values()
         for url in record.peer_urls
-        if url in urls and timeline not in memory.kept
+        if url in urls and url not in known and timeline not in memory.kept
     ]
     return _with(memory, seen)
 
 
-def after_report(memory: Memory, timeline: TimelineId, urls: tuple[str, ...], *, is_rolled_back: bool) -> Memory:
+def after_report(memory: Memory, report: TimelineReport, urls: tuple[str, ...], *, is_rolled_back: bool) -> Memory:
     """Return `memory` after a directory of another timeline has spoken. A mount can have changed which one is there.
 
     `is_rolled_back`: it contradicts our past. Its id shows nothing, because an older copy has the same.
     """
+    ends = {parent.id: child.last_inherited for parent, child in pairwise(report.lineage)}
+    ends[report.timeline] = report.last.index
 
     def updated(each: Sighting) -> Sighting:
-        is_seen = each.timeline == timeline and (is_rolled_back or not each.is_split)
+        is_seen = ends.get(each.timeline, -1) >= each.commit and (is_rolled_back or not each.is_split)
         return each._replace(is_hidden=not is_seen) if each.peer_url in urls and not each.keeper else each
 
-    return memory._replace(sightings=tuple(dict.fromkeys(map(updated, memory.sightings))))
+    return memory._replace(sightings=tuple(map(updated, memory.sightings)))
 
 
 def after_ping(memory: Memory, table: Configuration, member: MemberId, *, has_marks: bool) -> Memory:

@@ -9,9 +9,9 @@ from test_peer_admission import raft_of
 from test_probes import pinging_driver
 from test_raft import N2, N3
 
-from actors.raft.vanished import after_ping, after_sight, vanished
+from actors.raft.vanished import after_ping, after_report, after_sight, vanished
 from protocol.damage import Damage
-from protocol.entries import LOG_START
+from protocol.entries import LOG_START, LogPosition
 from protocol.messages import peer
 from protocol.node import Memory, Sighting
 from protocol.timeline import TimelineId
@@ -95,3 +95,22 @@ def test_only_the_request_of_the_history_that_was_seen_settles_it(asks: str, *, 
     timelines.on_repair_request(core, request)
     left = [each for each in timelines.memory.sightings if each.is_split or each.timeline == other.id]
     assert bool(left) == (asks == "another one")
+
+
+@pytest.mark.parametrize(("last", "is_hidden"), [(8, True), (9, False)])
+@pytest.mark.parametrize("is_forced_since", [False, True])
+def test_awaited_member_has_the_history_only_with_the_commit_that_was_seen(
+    last: int, *, is_hidden: bool, is_forced_since: bool
+) -> None:
+    """The majority has written on beside a recovery, and then starts on older directories."""
+    driver = starting()
+    table, memory = raft_of(driver).configuration, Memory(RECOVERED.id)
+    urls = table.members[N3].peer_urls
+    table = table.alone(N2, table.members[N2]).with_awaited(N3, table.members[N3])
+    memory = after_sight(after_sight(memory, table, FOUNDED.id, urls, 9), table, FOUNDED.id, urls, 20)
+    lineage = (FOUNDED, child_at(last))[: 1 + is_forced_since]
+    facts = {"timeline": lineage[-1].id, "lineage": lineage, "last": LogPosition(1, last + 5 * is_forced_since)}
+    theirs = driver.actor.timelines._report(raft_of(driver)).model_copy(update=facts)
+    assert [each.is_hidden for each in after_report(memory, theirs, urls, is_rolled_back=False).sightings] == [
+        is_hidden
+    ]
