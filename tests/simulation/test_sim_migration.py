@@ -30,7 +30,8 @@ def attempts(world: MigrationWorld) -> Iterator[Switch]:
     for number in range(ATTEMPTS_MAX):
         has_faults = number < ATTEMPTS_WITH_FAULTS
         world.kills = {step: chance.choice(PARTIES) for step in chance.sample(STEPS, 2 * has_faults)}
-        world.meddles = has_faults and chance.random() < 0.5
+        # Nothing can stop a person who starts etcd after the switch and disarms its alarm.
+        world.meddles = has_faults and chance.random() < 0.5 and not world.has_written
         switch = Switch(world.node, ModelledEtcd(world), lambda _line: None)
         switch.now, switch.pause = world.now, world.pause
         yield switch
