@@ -920,7 +920,7 @@ def _backup_place(reading: Reading) -> Iterator[Finding]:
         yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
     if ahead_s := leader.state.backup.clock_ahead_s:
         evidence = f"It is {ahead_s:+.0f} s from it, so `restore` and `undo` refuse times that are near a write."
-        remedy = "Set the clock that is wrong. It is measured again at a write, at most once a minute."
+        remedy = "Set the clock that is wrong. It is measured again after that step, and at each upload."
         yield Finding("backup_clock", "warn", "The cluster's clock is not that of its bucket", evidence, remedy)
     if leader.state.backup.branches:
         evidence = (
