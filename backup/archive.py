@@ -115,6 +115,7 @@ class Archive:
         """What was wrong with files that were listed or read, by name."""
         self._ever_damaged: set[str] = set()
         self._has_new_damage = False
+        self._spared: set[LogFile] = set()
         self._scrubbed_ms = 0
 
     def twin(self) -> Archive:
@@ -410,14 +411,17 @@ class Archive:
             yield
         try:
             for log in history.logs:
-                if any(log.first <= part.first <= log.last.index for part in history.redundant):
-                    self._checked_parts(log)
+                covered = [each for each in history.redundant if log.first <= each.first <= log.last.index]
+                if not self._spared.issuperset(covered):
+                    self._spare(covered, log)
             for name in sorted(plans.substitutes(history, needless)):
                 self.get(name)
                 yield
         except FileDamaged:  # the next catalog does without it
             return
-        for file in filterfalse(notes.__contains__, needless):
+        first = min((copy.point.index for copy in history.copies if copy not in needless), default=0)
+        spared = {each for each in self._spared if each.last.index > first}
+        for file in filterfalse((notes | spared).__contains__, needless):
             self.delete(file)
             yield
         for group in plans.merges(history, files_per_merge):
@@ -438,6 +442,15 @@ class Archive:
                 with suppress(FileDamaged):  # the next catalog does without it
                     self.get(file.name)
                 yield
+
+    def _spare(self, covered: list[LogFile], log: LogFile) -> None:
+        """Keep the files that an encrypted one covers only by its name: without a key, anybody's looks as good."""
+        own = {part.name for part, _ in self._checked_parts(log)}
+        if any(name.endswith(names.ENCRYPTED) for name in own):
+            for file in covered:
+                parts = [part for part, _ in self.parts(file)] if file.level else [file]
+                if not own.issuperset(part.name for part in parts):
+                    self._spared.add(file)
 
     def _checked_parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the `parts` of a file that is to stand for others, checked as far as the keys allow."""

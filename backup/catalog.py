@@ -64,7 +64,7 @@ class Manifest(Hashes):
 
     encrypted_hashes: str = ""
     recipients: list[str] = Field([], fail_fast=True)
-    files: list[StoreFile] = Field(fail_fast=True)
+    files: list[StoreFile] = Field(min_length=1, fail_fast=True)
     is_lasting: bool = False
     """It was made because the earlier ones may not do, so it is not thinned out for them."""
     taken_back: list[tuple[Count, Count]] = Field([], max_length=STARTS_MAX, fail_fast=True)

@@ -859,3 +859,18 @@ def test_files_of_a_clone_lack_the_last_upload_also_in_the_same_term(differs: st
     assert (end in world.history().points) != is_merged
     with pytest.raises(ArchiveError, match="a clone's") if differs else nullcontext():
         world.archive.check_written(world.history(), end._replace(**{differs: 99} if differs else {}))
+
+
+def test_added_encrypted_file_has_no_file_deleted_that_its_name_covers() -> None:
+    world = World(str(KEY.to_public()))
+    logs = world.seconds(4)
+    stranger = Archive(world.bucket, [str(pyrage.x25519.Identity.generate().to_public())])
+    decoy = stranger.write_log(GENERATION, world.entries[logs[0].first - 1 : logs[2].last.index], logs[2].last)
+    world.seconds(4)
+    world.tidy()
+    assert all(log.name in world.bucket for log in logs[:3]), decoy
+    world.seconds(2)
+    world.copy()
+    world.seconds(3)
+    world.tidy(keep_ms=1000)
+    assert not any(log.name in world.bucket for log in logs[:3]), "they age as others do"
