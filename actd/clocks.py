@@ -74,7 +74,9 @@ async def await_measurement(client: AsyncClient, moment: datetime, *, is_for_wri
     with contextlib.suppress(Compacted):  # then the backup is read, and tells it
         while True:
             backup, found = await _progress(client), await client.revision_at(moment)
-            if found <= (backup.clock_revision or 0) or not (is_for_writing or backup.generation):
+            # A clock that is ahead has given the next revision too late a time.
+            needed = min(found + 1, (await client.status()).revision)
+            if needed <= (backup.clock_revision or 0) or not (is_for_writing or backup.generation):
                 return
             if time.monotonic() >= give_up_at:
                 reason = "the upgrade from 0.3 is not complete, or the leader or its bucket does not answer"

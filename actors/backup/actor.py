@@ -193,7 +193,8 @@ class BackupActor:
         if report != self._reported:
             self._reported = report
             effects.append(Send("raft", report))
-        has_ended = "log" not in self._tasks or (self._ends_at is not None and now >= self._ends_at)
+        is_done = "log" not in self._tasks and not (self._clock.is_busy and self._is_relieved)
+        has_ended = is_done or (self._ends_at is not None and now >= self._ends_at)
         if has_ended and not self._is_relieved:
             effects.append(Log("error", "backup_left_behind", {"archived": self._restorable.revision}))
         return [*effects, Halt("stopped")] if has_ended else effects
@@ -335,7 +336,7 @@ class BackupActor:
             if is_copied or is_large or is_doubt_new or is_due:
                 if not (yield from self._write_log(entries, last)):
                     return
-                entries, has_writes, self._quiet_since = [], False, self._now
+                entries, self._end, has_writes, self._quiet_since = [], last, False, self._now
                 write_at = Millis(began + self._config.interval_ms - Pace().log_ms)
             self._read_index = self._read_index if has_writes else last.index
             if is_last and last.index >= read.commit and (self._is_sound(read) or self._is_relieved):
@@ -356,20 +357,15 @@ class BackupActor:
             self._is_relieved = True
             return False
         self._sent.add(last)
-        while (yield from self._tasks.attempt("log", self._upload(entries, last))) is None:
+        write, began = partial(self._archive.write_log, self._generation, entries, last), self._now
+        while (file := (yield from self._tasks.attempt("log", call(write)))) is None:
             yield self._pace.log_ms
             if self._config.restore_at_start:
                 yield from self._read(self._end)
                 yield from self._read_after_hold(self._end)
             if self._is_held:
                 return False
-        return True
-
-    def _upload(self, entries: list[Entry], last: Point) -> Task[bool]:
-        began = self._now
-        file = yield partial(self._archive.write_log, self._generation, entries, last)
-        self._end = last
-        yield from self._clock.after_upload(file, began)
+        self._clock.after_upload(file, began)
         return True
 
     def _on_owed(self, message: WriteOwed) -> None:

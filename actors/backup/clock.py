@@ -10,7 +10,7 @@ Invariant: a measurement vouches for the writes since the one before, unless the
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
@@ -37,6 +37,14 @@ POLL_MS: Final = 50
 CONFIRMING_MS: Final = 10_000
 
 
+class _Upload(NamedTuple):
+    file: LogFile
+    began: int
+    ended: int
+    offset_ms: int
+    unknown: Measurement | None
+
+
 class Clock:
     """What one backup actor knows of its clock."""
 
@@ -49,6 +57,7 @@ class Clock:
         """Those of the notes, and those that only the store has."""
         self._before_jump: Measurement | None = None
         """Writes that wait for their upload. The clock of a paused machine is behind until a jump sets it."""
+        self._uploads: list[_Upload] = []
         self._missing: list[Measurement] = []
         """The notes that the bucket lacks."""
         self._recorded = self._wanted = b""
@@ -68,7 +77,7 @@ class Clock:
         """Up to where the log is read now, and was at the last measurement."""
         self._noted_ms: int | None = None
         self._vouched_ms: int | None = None
-        """The offset at the last measurement; None if a probe is due."""
+        """The offset at the last probe."""
 
     @property
     def ahead_s(self) -> float | None:
@@ -143,22 +152,38 @@ class Clock:
                 yield from self._write(self._missing.pop())
             yield self._retry_ms
 
-    def after_upload(self, file: LogFile, began: int) -> Task[None]:
-        """Measure by a file whose request has begun at this time. A stop waits for this, but not for a probe."""
-        unknown, self._before_jump, stored_ms = self._before_jump, None, 0
+    @property
+    def is_busy(self) -> bool:
+        """Whether an upload is still to be measured. A stop waits for that, when all is uploaded."""
+        return bool(self._uploads)
+
+    def after_upload(self, file: LogFile, began: int) -> None:
+        """Measure by a file whose first request has begun at this time. A later one stands for those that wait."""
+        unknown, self._before_jump = self._before_jump, None
         offset_ms = self._offset_ms if self._has_writes and not self._needs_probe else None
-        is_quick = self._tasks.now - began <= PROBE_MS_MAX
-        with suppress(NodeError):
-            stored_ms = (yield partial(self._archive.time_of, file)) if unknown or offset_ms else 0
-        if unknown:
-            self._since = max(self._since, unknown.at)
-            yield from self._note(unknown._replace(until_ms=stored_ms and stored_ms + NOISE_MS))
-        elif offset_ms and stored_ms and self._differs(ahead_ms := self._nearest_ms(offset_ms - stored_ms, began)):
-            # The offset can be out of date, as after a suspend. Waiting for a probe also keeps the notes few.
-            since, self._since, self._vouched_ms = self._since, file.last, None
-            yield from self._note(Measurement(since, file.last, ahead_ms))
-        elif offset_ms and stored_ms and is_quick:
-            self._since = max(self._since, file.last)
+        if unknown or offset_ms:
+            self._uploads[1:] = [each for each in self._uploads[1:] if each.unknown]
+            self._uploads.append(_Upload(file, began, self._tasks.now, offset_ms or 0, unknown))
+            if "uploads" not in self._tasks:
+                self._tasks.add("uploads", self._measure_uploads(), self._tasks.now)
+
+    def _measure_uploads(self) -> Task[None]:
+        """Note only a clock that has fallen behind, as in a pause. Other changes wait for a probe, which is surer."""
+        while self._uploads:
+            (file, began, ended, offset_ms, unknown), stored_ms = self._uploads[0], 0
+            with suppress(NodeError):
+                stored_ms = yield partial(self._archive.time_of, file)
+            is_quick = ended - began <= PROBE_MS_MAX  # a slower one was sent twice, and can have arrived after its end
+            ahead_ms = self._nearest_ms(offset_ms - stored_ms, began, ended if is_quick else self._tasks.now)
+            if unknown:
+                self._since = max(self._since, unknown.at)
+                yield from self._note(unknown._replace(until_ms=stored_ms and stored_ms + NOISE_MS))
+            elif stored_ms and file.last > self._since and ahead_ms < (self._noted_ms or 0) - NOISE_MS:
+                since, self._since = self._since, file.last
+                yield from self._note(Measurement(since, file.last, ahead_ms))
+            elif stored_ms and is_quick and not self._differs(ahead_ms):
+                self._since = max(self._since, file.last)
+            del self._uploads[0]
 
     @property
     def _needs_probe(self) -> bool:
@@ -189,7 +214,9 @@ class Clock:
         if not stored_ms or (took_ms > PROBE_MS_MAX and self._tasks.now - began > SLOW_MS_MAX):
             return False
         middle_ms = began + took_ms // 2 + offset_ms - stored_ms
-        ahead_ms = middle_ms if took_ms <= PROBE_MS_MAX else self._nearest_ms(offset_ms - stored_ms, began)
+        ahead_ms = (
+            middle_ms if took_ms <= PROBE_MS_MAX else self._nearest_ms(offset_ms - stored_ms, began, self._tasks.now)
+        )
         if self._differs(ahead_ms):
             yield from self._catch_up()
             if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
@@ -201,9 +228,9 @@ class Clock:
         self._since, self._vouched_ms = max(self._since, last), offset_ms
         return True
 
-    def _nearest_ms(self, difference_ms: int, began: int) -> int:
+    def _nearest_ms(self, difference_ms: int, began: int, ended: int) -> int:
         """Return the possible result that is nearest to the last. The difference is the offset less the stored time."""
-        return min(max(self._noted_ms or 0, began + difference_ms), self._tasks.now + difference_ms)
+        return min(max(self._noted_ms or 0, began + difference_ms), ended + difference_ms)
 
     def _differs(self, ahead_ms: int) -> bool:
         return self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS

@@ -61,6 +61,8 @@ class Node:
         self.made_ms: dict[int, int] = {}
         self._now = self._settled_at = 0
         self._config = BackupConfig(url="s3://scripted", interval=interval)
+        self.hanging = ""
+        """The task whose requests get no answer."""
         self.is_away = False
         """The bucket fails each request."""
 
@@ -109,7 +111,7 @@ class Node:
             for message in received:
                 self.actor.handle(message, Source("raft"), self._now)
             for effect in self.actor.wake(self._now) + self.actor.end_turn(self._now):
-                if isinstance(effect, RunInBackground):
+                if isinstance(effect, RunInBackground) and effect.label != self.hanging:
                     self._mailbox.append(effect.job())
                 elif isinstance(effect, Send):
                     self._answer(effect.message)
@@ -252,6 +254,38 @@ def test_pause_just_before_the_end_of_a_term_gives_no_wrong_moment(ends: str, in
     node.boot(0)
     after = node.run(70)
     assert {before[1], after[1]}.issubset(node.exact([before[1], *paused, after[1]]))
+
+
+def test_second_pause_is_measured_without_a_probe() -> None:
+    node = Node()
+    node.boot(0)
+    for pause_ms in (0, 1800, 20_000):
+        node.pause(pause_ms)
+        revisions = node.run(15)
+    node.boot(0)
+    node.run(10)
+    assert not node.exact(revisions[:-1])
+
+
+def test_no_upload_waits_for_a_measurement() -> None:
+    node = Node()
+    node.boot(0)
+    node.run(5)
+    node.hanging = "backup_uploads"
+    revisions = node.run(20)
+    assert node.world.history().end.revision == revisions[-1]
+
+
+def test_upload_that_is_repeated_across_a_step_confirms_no_clock() -> None:
+    node = Node(shares_clock=True)
+    node.boot(0)
+    node.run(5)
+    node.is_away = True
+    node.run(5)
+    node.step(-HOUR_MS)
+    node.is_away = False
+    node.run(130)
+    assert node.world.point.is_doubtful
 
 
 def test_bucket_whose_servers_disagree_gets_few_notes() -> None:

@@ -240,8 +240,8 @@ def test_measurements_stay_as_long_as_their_moments() -> None:
 @pytest.mark.parametrize(
     ("generation", "measured", "is_for_writing", "is_refused"),
     [
-        (1, 5, True, False),
-        (1, 4, True, True),
+        (1, 6, True, False),
+        (1, 5, True, True),
         (None, None, True, True),
         (1, None, False, True),
         (None, None, False, False),
@@ -252,6 +252,7 @@ def test_undo_is_refused_until_the_log_has_a_measurement(
 ) -> None:
     backup = BackupProgress(generation=generation, clock_revision=measured)
     client = AsyncMock(member_status=AsyncMock(return_value=Mock(backup=backup)), revision_at=AsyncMock(return_value=5))
+    client.status.return_value = Mock(revision=9)
     with patch("actd.clocks.MEASURING_S", 0), pytest.raises(DoubtfulTime) if is_refused else nullcontext():
         asyncio.run(await_measurement(client, datetime.now(UTC), is_for_writing=is_for_writing))
 
