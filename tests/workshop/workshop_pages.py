@@ -32,7 +32,8 @@ VARYING = {
     "rate": r"\b[\d,]+(?= per second)",
     "size": r"\b\d+(?:\.\d+)? [kM]?B\b",
     "role": r"\b(?:true|false|leader|follower)\b",
-    "gap": r" {2,}|-{3,}| (?=alarm:)",  # each build of etcdctl has one or two spaces in protobuf's text format
+    # Each build of etcdctl has one or two spaces in protobuf's text format, and it pads an id with leading zeros.
+    "gap": r" {2,}|-{3,}| (?=alarm:)|(?<=Member) (?=[0-9a-f]{16})",
     "lines": r"^\.\.\.\n",
     "text": r"\.\.\.",
 }
