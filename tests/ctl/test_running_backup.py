@@ -84,6 +84,7 @@ def backed(tmp_path: Path) -> Iterator[Backed]:
 def test_it_is_quiet_when_idle_and_returns_after_a_crash_an_outage_and_damage(backed: Backed) -> None:
     backed.start("--corrupt-check-time=100ms", "--backup-verify-every=1s")
     revision = backed.put_and_await()
+    wait_until(lambda: any(each.parent.name == "clock" for each in backed.files()), 30, "the first measurement")
     files, applied = backed.files(), backed.client.status().raft_index
     backed.await_metric("etcd_server_proposals_applied_total", applied + 40)
     assert backed.files() == files

@@ -321,7 +321,8 @@ def test_mistakes_get_one_line(saved: Backup, tmp_path: Path) -> None:
     for arguments, reason in [
         ((saved.url, file), "give its private key with --identity"),
         ((saved.url, file, f"--identity={other}", "--dry-run"), "is encrypted for another key"),
-        ((*saved.arguments, file, "--to=now"), "writes may be missing"),
+        ((*saved.arguments, file, "--to=now"), "give a date and a time"),
+        ((*saved.arguments, file, f"--to={datetime.now(UTC).isoformat()}"), "writes may be missing"),
         ((saved.url, file, f"--identity={__file__}"), "has no private key"),
         ((*saved.arguments, file, "--to=noon"), "--to: "),
         ((*saved.arguments, file, "--to="), "--to: is empty"),
