@@ -411,7 +411,7 @@ class Archive:
             yield
         try:
             for log in history.logs:
-                covered = [each for each in history.redundant if log.first <= each.first <= log.last.index]
+                covered = list(filter(log.covers, history.redundant))
                 if not self._spared.issuperset(covered):
                     self._spare(covered, log)
             for name in sorted(plans.substitutes(history, needless)):
@@ -424,8 +424,10 @@ class Archive:
         for file in filterfalse((notes | spared).__contains__, needless):
             self.delete(file)
             yield
+        # In a merged file, one that covers others by name would stand or fall with its neighbours.
+        rivals = {log for log in history.logs if any(map(log.covers, spared))}
         for group in plans.merges(history, files_per_merge):
-            if set(group).isdisjoint(needless):
+            if rivals.union(needless).isdisjoint(group):
                 with suppress(FileDamaged):  # or another member has merged it
                     yield from self._merge(history, group)
         yield from self._scrub([*catalog.ancestors(history), history], set(needless), now_ms)
@@ -444,13 +446,21 @@ class Archive:
                 yield
 
     def _spare(self, covered: list[LogFile], log: LogFile) -> None:
-        """Keep the files that an encrypted one covers only by its name: without a key, anybody's looks as good."""
-        own = {part.name for part, _ in self._checked_parts(log)}
-        if any(name.endswith(names.ENCRYPTED) for name in own):
-            for file in covered:
-                parts = [part for part, _ in self.parts(file)] if file.level else [file]
-                if not own.issuperset(part.name for part in parts):
-                    self._spared.add(file)
+        """Keep the files that `log` is not known to have: anybody can give a name, or encrypt for another key."""
+        own = self._checked_parts(log)
+        own_names = {part.name for part, _ in own}
+
+        def has(file: LogFile, part: LogFile, data: bytes) -> bool:
+            near = [each for each in own if each[0].first <= part.last.index and part.first <= each[0].last.index]
+            with suppress(KeyMissing):
+                entries = {entry for each in near for entry in self.entries(log, *each)}
+                return entries.issuperset(at for at in self.entries(file, part, data) if at.index >= file.first)
+            return False
+
+        for file in covered:
+            parts = [] if file.name in own_names else self.parts(file)
+            if not all(part.name in own_names or has(file, part, data) for part, data in parts):
+                self._spared.add(file)
 
     def _checked_parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the `parts` of a file that is to stand for others, checked as far as the keys allow."""

@@ -90,6 +90,10 @@ class LogFile(NamedTuple):
     uploaded_ms: int = 0
     """In a part of a merged file: when the bucket had stored it, if that is noted."""
 
+    def covers(self, other: LogFile) -> bool:
+        """Return whether it has all entries of another file, by their names."""
+        return self.name != other.name and self.first <= other.first and other.last.index <= self.last.index
+
 
 class Copy(NamedTuple):
     """The manifest of a full copy of the store at `point`."""

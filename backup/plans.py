@@ -3,7 +3,7 @@
 Two members may follow plans from different listings at the same time, and a listing may lack files that were written
 or deleted while it ran. So no plan concludes anything from a file's absence:
 
-- A log file is deleted if one listed file has all its entries, or if it ends before the base.
+- A log file is deleted if a listed file is known to have all its entries, or if it ends before the base.
 - The base is the newest complete copy that is older than `keep_ms`. It is never one that another plan thins out.
 - A piece is deleted if no remaining copy has it, and it is from before the base or of a copy that is deleted. A copy in
   progress shares only pieces of the newest copy and later ones, so it is safe unless it takes longer than `keep_ms` or

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Final, cast
 
-from backup.archive import PIECE_BYTES, Archive, FileDamaged
+from backup.archive import PIECE_BYTES, Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, StoreFile, Target
 from backup.clocks import misleading
@@ -313,7 +313,7 @@ class Replay:
                     for at, (part, data) in enumerate(parts):
                         stop.latest_ms = min(later_ms, *(each.last.unix_ms for each, _ in parts[at:]))
                         if part.last.index > store.applied:
-                            if not self._apply(store, history, part, self._archive.entries(log, part, data), stop):
+                            if not self._apply(store, history, part, self._entries(history, log, part, data), stop):
                                 return stop.check_agreed(history)
                             self.on_progress(part.size)
             except FileDamaged:  # or it was merged meanwhile
@@ -323,6 +323,15 @@ class Replay:
         if to.unix_ms is not None:
             raise history.refusal_of(to, Point.of(store.state()))
         return stop.check_agreed(history)
+
+    def _entries(self, history: History, log: LogFile, part: LogFile, data: bytes) -> list[Entry]:
+        """A file for another key counts as damaged if others claim its entries too: anybody can encrypt one."""
+        try:
+            return self._archive.entries(log, part, data)
+        except KeyMissing:
+            if any(map(part.covers, history.redundant)):
+                raise self._archive.damage(log.name, "is for another key, and covers other files") from None
+            raise
 
     def _apply(self, store: MvccStore, history: History, part: LogFile, entries: list[Entry], stop: _Stop) -> bool:
         """Apply the entries of one file; return whether the target is after them."""

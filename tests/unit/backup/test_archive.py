@@ -861,14 +861,21 @@ def test_files_of_a_clone_lack_the_last_upload_also_in_the_same_term(differs: st
         world.archive.check_written(world.history(), end._replace(**{differs: 99} if differs else {}))
 
 
-def test_added_encrypted_file_has_no_file_deleted_that_its_name_covers() -> None:
-    world = World(str(KEY.to_public()))
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_added_file_stands_for_no_file_that_its_name_covers(*, is_encrypted: bool) -> None:
+    world = World(*[str(KEY.to_public())] * is_encrypted)
     logs = world.seconds(4)
-    stranger = Archive(world.bucket, [str(pyrage.x25519.Identity.generate().to_public())])
-    decoy = stranger.write_log(GENERATION, world.entries[logs[0].first - 1 : logs[2].last.index], logs[2].last)
+    stranger = Archive(world.bucket, [str(pyrage.x25519.Identity.generate().to_public())] * is_encrypted)
+    noops = [
+        each._replace(kind=EntryKind.NOOP, data=b"") for each in world.entries[logs[0].first - 1 : logs[2].last.index]
+    ]
+    decoy = stranger.write_log(GENERATION, noops, logs[2].last)
     world.seconds(4)
     world.tidy()
     assert all(log.name in world.bucket for log in logs[:3]), decoy
+    if not is_encrypted:  # nothing is signed, so a valid one stays a forgery until somebody deletes it
+        world.bucket.delete(decoy.name)
+    assert hash_of(world.restore()) == world.hash
     world.seconds(2)
     world.copy()
     world.seconds(3)

@@ -83,6 +83,7 @@ ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
     "a file that is too large for its pieces": lambda world: last_copy(
         world, lambda data: data.replace(b'"size":', b'"size":10000000000')
     ),
+    "a manifest without files": lambda world: last_copy(world, lambda _: b'{"hash":0,"files":[]}'),
     "a huge manifest": lambda world: last_copy(world, lambda data: data + b" " * JSON_BYTES_MAX),
     "empty notes": lambda _: {f"{FOLDER}/about/{number}-0-00000000.json": b"" for number in (98, 99)},
     "an empty alarm": lambda _: {f"{FOLDER}/damaged/1-0-00000000.json": b""},
