@@ -236,6 +236,11 @@ def main(
     if restore and exists(founding) and not _lacks_data(node):
         remedy = "leave out --restore to go on with it, or move it away to restore anew"
         raise ConfigError(f"{node.data}: is of an interrupted run, whose source can have been another; {remedy}")
+    if identity and backup_url and not backup_recipients:
+        raise ConfigError(
+            "the new backup would have the data of an encrypted one in clear; give --backup-recipients with a public "
+            f"key, such as that of `age-keygen -y {identity[0]}`"
+        )
     shared = backup_flags(backup_url, backup_recipients) | history_flags(history)
     if "://" in restore and not backup_url:
         typer.echo("The new cluster has no backup: --restore only reads, and --backup-url would continue it.")
@@ -243,8 +248,6 @@ def main(
     if restore and source is None and not is_file(source := Path(restore)):
         raise ConfigError(f"{restore}: is no snapshot file, and no URL of a backup such as file:///var/backups/actd")
     if prepare(node, host, port, lifetime_s, shared, restore):
-        if identity and backup_url and not backup_recipients:
-            typer.echo("The new cluster's backup is NOT encrypted: that needs --backup-recipients.")
         write_first_data(node, source)
     finish(node)
     console.run_node(node, systemd=systemd)

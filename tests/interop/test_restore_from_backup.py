@@ -231,12 +231,15 @@ def test_init_founds_a_secured_cluster_with_the_data_of_a_backup(saved: Backup, 
     node, (port,) = NodeDirectory(tmp_path / "node"), free_ports(1)
     command = [ACTD, "init", "--host=127.0.29.1", f"--port={port}", f"--dir={node.path}", "--restore", *saved.arguments]
     assert "The new cluster has no backup" in run(init.app, *command[2:-1], status=2), "the key is missing"
-    assert "give --backup-recipients" in run(init.app, *command[2:], f"--backup-url={saved.url}", status=2)
-    process = Process([*command, "--to=7", f"--backup-url=file://{tmp_path}/new"], tmp_path / "log")
+    assert "give --backup-recipients" in run(init.app, *command[2:-1], f"--backup-url={saved.url}", status=2)
+    command += ["--to=7", f"--backup-url=file://{tmp_path}/new"]
+    assert "in clear; give --backup-recipients" in run(init.app, *command[2:], status=2)
+    process = Process(
+        [*command, f"--backup-recipients={pyrage.x25519.Identity.generate().to_public()}"], tmp_path / "log"
+    )
     try:
         wait_until(lambda: "The node runs" in process.log or process.poll(), START_S, lambda: process.log)
         assert "authentication is off" in process.log
-        assert "NOT encrypted" in process.log
         with node.client(START_S) as client:
             assert client.get("/leased").lease == 7
     finally:
