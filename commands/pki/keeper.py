@@ -59,6 +59,7 @@ ROTATION_S_MAX: Final = 300.0
 ROTATION_WAIT_S: Final = 1.0
 """For the connection of a rotation that has just ended."""
 STEP_S_MAX: Final = 2.0
+STEADY_S: Final = 3600.0
 MEASURING_S: Final = 10.0
 """Within this time the pings replace all their samples of the other clocks, and the status has the result."""
 
@@ -210,13 +211,13 @@ class Keeper:
     def _end_graces(self) -> None:
         """Once the members' clocks say that a grace is over, this one has no say.
 
-        A lone clock can be ahead, unless it has not been set for as long as the grace lasts: then it either has run
-        since the rotation, or the whole grace has passed meanwhile.
+        A lone clock can be ahead, so it must not have been set for as long as the grace lasts, or for `STEADY_S`: by
+        then the old files have been refused for a while anyway.
         """
         authorities, now_s = self._node.authorities(), time.time()
         if authorities.graces_until(sys.float_info.max) and (ahead_s := self._clock.others_ahead_s()):
             for each in authorities.graces_until(now_s + statistics.median_low(ahead_s)):
-                if len(ahead_s) > 1 or self._clock.steady_s >= each.predecessors_end - each.made_s:
+                if len(ahead_s) > 1 or self._clock.steady_s >= min(each.predecessors_end - each.made_s, STEADY_S):
                     each.predecessors_end_s = 0
                     self._node.merge(authorities)
 

@@ -474,10 +474,11 @@ def test_grace_is_over_for_good_by_the_clocks_of_most_members(
     ("run_s", "stepped_s", "is_over"), [(HOUR_S + 60, 0, True), (HOUR_S - 60, 0, False), (60, 2 * HOUR_S, False)]
 )
 @pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("ran_s", [0, 700 * HOUR_S], ids=["one process", "after earlier ones"])
 def test_only_member_ends_a_grace_for_good_that_has_passed_on_its_monotonic_clock(
-    nodes: list[NodeDirectory], run_s: int, stepped_s: int, *, is_over: bool, restarts: bool
+    nodes: list[NodeDirectory], run_s: int, stepped_s: int, ran_s: int, *, is_over: bool, restarts: bool
 ) -> None:
-    node, rotation, now_s = nodes[0], rotation_at(nodes[0], nodes), time.time()
+    node, rotation, now_s = nodes[0], rotation_at(nodes[0], nodes), time.time() + ran_s
     rotation.begin()
     rotation.finish({"members": 0, "clients": now_s + HOUR_S})
     with (
