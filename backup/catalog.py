@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field
 
 from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
+from protocol.clocks import CLOCK_ERRORS_MAX, ClockError
 from protocol.documents.history import unix_ms_of
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.errors import NodeError
@@ -116,6 +117,8 @@ class About(BaseModel):
     """The earlier generations whose loss of moments it has reported."""
     ends: tuple[tuple[int, int, int], ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     """The last earlier generations, each with its last restorable index, and until when that is to be kept."""
+    clock_errors: tuple[ClockError, ...] = Field((), max_length=CLOCK_ERRORS_MAX, fail_fast=True)
+    """Those that its store has. They stand in for notes that are lost when no leader is left to replace them."""
 
     def follows(self, other: About) -> bool:
         """Return whether its timeline is that of `other`, or descends from that. A fork is another cluster."""

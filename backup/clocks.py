@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
 from backup.names import Measurement, Point
-from protocol.clocks import ClockError
 from protocol.entries import STEP_MS_MAX
 
 
@@ -69,19 +68,23 @@ def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
     return [WrongClock(each.since, last_of(each), each.ahead_ms, each.until_ms) for each in wrong]
 
 
-def without_note(history: History, errors: list[ClockError]) -> list[Measurement]:
-    """Return a note for each ended error of the store that a restore would not know, because its own note is gone."""
+def without_note(history: History) -> list[Measurement]:
+    """Return a measurement for each error that the generation names, and whose own note is gone."""
     known, points, found = wrong_clocks(measurements(history)), history.points, []
-    for after, last, _, until_ms in errors if history.spans else ():
+    for after, ended, ahead_ms, until_ms in history.about.clock_errors if history.about and history.spans else ():
+        last = min(ended or points[-1].revision, points[-1].revision)
         is_known = any(each.after.revision <= after and last <= (each.last or points[-1]).revision for each in known)
-        if not is_known and history.spans[0].first.revision < last <= points[-1].revision:
+        is_known |= any(
+            (each.after.revision, each.ahead_ms) == (after, ahead_ms) for each in known
+        )  # it has ended since
+        if not is_known and history.spans[0].first.revision < last and after <= last:
             since = max([at for at in points if at.revision <= after], default=NOWHERE)
             found.append(Measurement(since, min(at for at in points if at.revision >= last), None, until_ms))
     return found
 
 
 def misleading(history: History, unix_ms: int, first: Point, last: Point) -> list[WrongClock]:
-    clocks = wrong_clocks(measurements(history) + unmeasured(history))
+    clocks = wrong_clocks(measurements(history) + unmeasured(history) + without_note(history))
     found = [each for each in clocks if each.can_mislead(unix_ms, first, last)]
     return [each._replace(after=first, last=None) if 0 < each.until_ms <= unix_ms else each for each in found]
 

@@ -32,6 +32,7 @@ from backup.replay import Replay
 from backup.succession import BEAT_MS, ceding, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
 from config.backup import BackupConfig
+from protocol.clocks import unpack_errors
 from protocol.documents.status import BackupProgress
 from protocol.entries import INCONSISTENT_STORE, Entry, MemberHash, time_of
 from protocol.errors import Corruption, DiskFailed, NodeError
@@ -468,8 +469,9 @@ class BackupActor:
             self._known_index = max(self._known_index, read.commit)
         self._is_old_version = not read.voters
         lineage = read.lineage if read.lineage and read.lineage[-1].is_named else ()
+        errors = tuple(unpack_errors(read.clock_errors))
         self._about = self._about.model_copy(
-            update={"lineage": lineage, "voters": read.voters, "peer_urls": read.peer_urls}
+            update={"lineage": lineage, "voters": read.voters, "peer_urls": read.peer_urls, "clock_errors": errors}
         )
         return read
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
 from backup.catalog import NOWHERE, History
-from backup.clocks import measurements, unmeasured, without_note, wrong_clocks
+from backup.clocks import measurements, unmeasured, wrong_clocks
 from backup.entries import last_write
 from backup.names import Generation, LogFile, Measurement, Point
 from backup.witnesses import is_needed
@@ -53,8 +53,7 @@ class Clock:
         """When the actor has started, on the monotonic clock."""
         self._term, self._generation = term, Generation(ClusterId(0), 0)
         self._errors: list[ClockError] = []
-        self._others: list[ClockError] = []
-        """Those of the notes, and those that only the store has."""
+        """Those of the notes."""
         self._before_jump: Measurement | None = None
         """Writes that wait for their upload. The clock of a paused machine is behind until a jump sets it."""
         self._uploads: list[_Upload] = []
@@ -107,11 +106,10 @@ class Clock:
         self._merge()
 
     def on_listing(self, history: History) -> None:
-        """Have the notes written again that somebody has deleted. The store tells of those from before this actor."""
+        """Have the notes written again that somebody has deleted."""
         listed, kept = set(measurements(history)), history.spans[0].first.index if history.spans else 0
         needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
-        own = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
-        self._missing = own or without_note(history, [each for each in self._others if each.last])
+        self._missing = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
 
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
@@ -136,7 +134,7 @@ class Clock:
         """The store also has the errors of earlier generations, and of notes that are gone."""
         errors = [each for each in self._errors if max(each[:2]) <= self._last.revision]  # anybody can add a note
         own = {each._replace(last=0) for each in errors}
-        self._others = others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
+        others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
         self._wanted = pack_errors(
             [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors]
         )

@@ -324,7 +324,7 @@ def test_step_casts_doubt_also_on_changes_that_make_no_revision() -> None:
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_note_that_is_gone_is_replaced_once(*, is_stopped: bool) -> None:
+def test_note_that_is_gone_gives_no_wrong_moment_and_no_flood_of_notes(*, is_stopped: bool) -> None:
     node = Node()
     _, wrong, revisions = [node.boot(error_ms) or node.run(30) for error_ms in (0, -12_000, 0)]
     assert None not in [each.ahead_ms for each in measurements(node.world.history())]
@@ -336,6 +336,14 @@ def test_note_that_is_gone_is_replaced_once(*, is_stopped: bool) -> None:
     node.run(130, writes=False)
     assert notes == [name for name in node.world.bucket if "/clock/" in name]
     assert node.exact([*wrong[:-1], revisions[1]]) == [revisions[1]]
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_note_that_is_lost_after_its_cluster_gives_no_wrong_moment(*, has_ended: bool) -> None:
+    node = Node()
+    right, wrong, *_ = [node.boot(error_ms) or node.run(70) for error_ms in (0, -12_000, *[0] * has_ended)]
+    node.world.bucket.delete(next(name for name in node.world.bucket if "behind1" in name))
+    assert node.exact([right[1], *wrong[:-1:4]]) == [right[1]]
 
 
 def test_bounds_of_a_doubt_include_the_error_of_the_clock() -> None:
