@@ -4,37 +4,43 @@ The member asks the leader for a snapshot with each reply to a heartbeat. A lead
 copies of its damage, so it hands the leadership to a voter with a whole store.
 
 Invariant: the new store is not older than the old one, which clients have seen. So a store that is still in use gets no
-more entries once the leader has begun to offer snapshots.
+more entries once the leader has begun to offer snapshots. Those wait in memory, so the copy is given up before a member
+that the quorum needs would refuse more.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
 from actors.raft.repairs import Repairs
-from actors.runtime.effects import Halt, Log
+from actors.runtime.effects import Halt, Log, Send
 from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store
 from protocol.damage import StoreDamage
 from protocol.documents.status import DamagedStore
+from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import SnapshotInstalled, SnapshotReceiveFailed
-from protocol.types import NO_MEMBER, Millis, Term
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.core import Raft
+from raft.recovery import is_quorum
 
 PAUSE_ELECTION_TIMEOUTS: Final = 30
 """How long a store in use waits for the next offer, at first. It doubles, because a large one takes long to offer."""
 RETRY_ELECTION_TIMEOUTS: Final = 2
 """Time between the first two transfers of the leadership. It doubles, because the target may be damaged too."""
+OUTRUN: Final = "the writes during it have reached their memory limit, and the quorum needs this member"
+POSTPONED: Final = "a quorum of whole voters without it, or fewer writes"
 
 
 class StoreRepair:
     """The damage of this member's store, from the applier's report to the installation of a snapshot."""
 
-    def __init__(self, actor: ActorEffects, repairs: Repairs) -> None:
+    def __init__(self, actor: ActorEffects, repairs: Repairs, hears: Callable[[MemberId, Millis], bool]) -> None:
         self.damage: StoreDamage | None = None
         self._actor = actor
-        self._repairs = repairs
+        self._repairs, self._hears = repairs, hears
         self._paused_for = NO_MEMBER
         """The leader for whose snapshot a usable store gets no entries."""
-        self._resume_at = Millis(0)
+        self._resume_at = self._postponed_until = Millis(0)
         self._pauses = self._transfers = 0
         self._led_term = Term(0)
         self._transfer_at = Millis(0)
@@ -50,17 +56,36 @@ class StoreRepair:
 
     def _judge(self, damage: StoreDamage, core: Raft, *, is_starting: bool = False) -> StoreVerdict:
         fault = StoreFault.UNREADABLE if damage.is_usable else StoreFault.UNUSABLE
-        verdict = judge_store(StoreEvidence(fault, damage.may_repair, _has_other_voters(core), is_starting))
+        evidence = StoreEvidence(fault, damage.may_repair, _has_other_voters(core), is_starting)
+        verdict = judge_store(evidence._replace(stalls_quorum=self._is_postponed(core)))
         core.wants_store = verdict is StoreVerdict.REPLACE
         if verdict is StoreVerdict.STOP:
             reason = f"{damage.reason}. Its repair would need {_waits_for(damage, core)}; see docs/repair.md"
             self._actor.halt(Halt(reason, failed=True, fatal=True))
         return verdict
 
+    def _is_postponed(self, core: Raft) -> bool:
+        return core.now < self._postponed_until and self._is_needed(core)
+
+    def _is_needed(self, core: Raft) -> bool:
+        """Whether the other voters that answer, and have no damage of their own, are no quorum."""
+        others = [each for each in core.configuration.all_voters() if self._hears(each, core.now)]
+        return not is_quorum(core.configuration, [each for each in others if not core.reports_damage(each)])
+
+    def _wait_ms(self, core: Raft) -> int:
+        return PAUSE_ELECTION_TIMEOUTS * core.config.election_timeout_ms << min(self._pauses, 8)
+
     def wake(self, core: Raft, *, is_receiving: bool) -> None:
         """Follow changes of the members, end a pause that has been in vain, and hand over the leadership."""
         if self.damage is None:
             return
+        if self._paused_for != NO_MEMBER and core.follower.apply_lags() and self._is_needed(core):
+            self._pauses += 1
+            self._postponed_until, self._copy_failure = Millis(core.now + self._wait_ms(core)), OUTRUN
+            self._actor.emit(Log("warning", "repair_waits", {"waits_for": POSTPONED}))
+            if is_receiving:
+                self._actor.emit(Send("snapshot_receiver", StopActor()))
+            self.resume(core)
         self._judge(self.damage, core)
         if self._paused_for != NO_MEMBER:
             is_late = core.now >= self._resume_at and not is_receiving
@@ -82,8 +107,7 @@ class StoreRepair:
         """Apply no more entries, so that the leader's next snapshot is new enough."""
         if self.damage is not None and self.damage.is_usable:
             core.lacks_store, self._paused_for = True, core.leader
-            wait_ms = PAUSE_ELECTION_TIMEOUTS * core.config.election_timeout_ms << min(self._pauses, 8)
-            self._resume_at = Millis(core.now + wait_ms)
+            self._resume_at = Millis(core.now + self._wait_ms(core))
 
     def resume(self, core: Raft) -> None:
         if self._paused_for != NO_MEMBER:
@@ -97,7 +121,7 @@ class StoreRepair:
         core.lacks_store = core.wants_store = False
         core.is_unverified = message.is_copy
         self.damage, self._paused_for, self._pauses, self._transfers = None, NO_MEMBER, 0, 0
-        self._copy_failure = ""
+        self._copy_failure, self._postponed_until = "", Millis(0)
         if message.repair is not None:
             self._repairs.on_store_replaced(message.repair)
 
@@ -110,7 +134,7 @@ class StoreRepair:
                 reason=damage.reason,
                 usable=damage.is_usable,
                 repairs=core.wants_store,
-                waits_for=_waits_for(damage, core),
+                waits_for=POSTPONED if damage.is_usable and self._is_postponed(core) else _waits_for(damage, core),
                 copy_failure=self._copy_failure,
                 acknowledges=not core.follower.apply_lags(),
             )

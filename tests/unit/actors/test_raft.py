@@ -826,6 +826,32 @@ def test_member_without_a_store_shows_why_it_gets_none_and_when_it_refuses_entri
         assert (core.log.last != last) == acknowledges
 
 
+@pytest.mark.parametrize("heard", [(N2,), (N2, N3)], ids=["needed", "not needed"])
+def test_copy_of_a_usable_store_is_given_up_before_it_stops_the_quorum(driver: RaftDriver, heard: tuple[int]) -> None:
+    driver.follow()
+    core, members = driver.actor.core, set(heard)
+    assert core is not None
+    core.config = core.config.model_copy(update={"max_unapplied_bytes": 1})
+    driver.actor.store_repair._hears = lambda member, _now: member in members
+    damage = StoreDamage(Damage.STORE, "a block", is_usable=True, may_repair=True)
+    driver.turn(raft_applier.StoreDamageFound(damage=damage))
+    driver.turn(offer(core.commit), sender=N2)
+    assert core.lacks_store
+    entry = Entry(core.term, Index(core.log.last.index + 1), EntryKind.NOOP, b"")
+    sent = peer.AppendEntries(
+        term=core.term, previous=core.log.last, entries=(entry,), commit=entry.index, commit_only=False
+    )
+    driver.turn(sent, sender=N2)
+    driver.take(driver.actor.wake(driver.now))
+    driver.turn(offer(core.commit), sender=N2)
+    is_needed = N3 not in heard
+    assert (core.lacks_store, core.wants_store) == (not is_needed, not is_needed)
+    assert bool(driver.sent(lifecycle.StopActor, "snapshot_receiver")) == is_needed
+    members.add(N3)
+    driver.take(driver.actor.wake(driver.now))
+    assert core.wants_store
+
+
 def test_offer_with_an_unreadable_configuration_is_a_fault(driver: RaftDriver) -> None:
     driver.follow()
     driver.turn(offer(50, configuration=b"\xff"), sender=N2)
