@@ -572,6 +572,7 @@ class ApplierActor:
             reason = f"the store differs from those of the other members in hash check {message.number}"
             return self._lose_store(Damage.DIFFERS, reason)
         if message.result in ("doubted", "decided", "agreed"):
+            self._predecessor.is_disputed |= message.result == "doubted"
             return self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT))
         if message.witnesses < 2:
             self._predecessor.note_only_witness()

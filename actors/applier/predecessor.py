@@ -87,6 +87,8 @@ class Predecessor:
         self._unix_ms = unix_ms
         self._slices: Generator[list[Effect]] | None = None
         self._is_only_witness = False
+        self.is_disputed = False
+        """Another member's hash differs from the copy's. The old store can show who is right."""
         self._lacks_mark = False
         """The only witness has contradicted the copy, and the disk has not taken that."""
         self._verify: Callable[[], list[Effect]] | None = None
@@ -107,7 +109,7 @@ class Predecessor:
         if self._slices is not None:
             self._slices.close()
         self._slices, self._is_only_witness, self._verify, self._awaited = None, False, None, None
-        self._awaits_binding = self._lacks_mark = False
+        self._awaits_binding = self._lacks_mark = self.is_disputed = False
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
@@ -116,7 +118,7 @@ class Predecessor:
             with suppress(DiskFailed):
                 delete_behind(self._disk)
         folder = self._folder()
-        store.is_unconfirmed = (bool(folder) and not self._was_behind(folder)) or self._is_held()
+        store.is_unconfirmed = bool(folder) or self._is_held()
         # A snapshot or another repair can come before a comparison has ended.
         if folders := uncompared_folders(self._disk):
             self._slices = self._compare_all(folders[::-1], store.engine)
@@ -170,7 +172,8 @@ class Predecessor:
             return self._is_bound(store.applied)
         if (awaited := self._awaited) and store.term == awaited.term and store.applied < awaited.index:
             return self._verify is not None or self._is_bound(store.applied)
-        return self._slices is not None and store.applied > 0 and (self._is_only_witness or not store.is_copy)
+        is_due = self._is_only_witness or self.is_disputed or not store.is_copy
+        return self._slices is not None and store.applied > 0 and is_due
 
     def advance(self, store: MvccStore) -> list[Effect]:
         assert self._slices is not None, "it has work"

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import msgpack
 import pytest
@@ -258,6 +258,21 @@ def test_store_that_was_only_behind_is_compared_before_it_is_deleted(tmp_path: P
     with closing(copy.engine):
         assert bool(compare(tmp_path, copy)) == (tmp_path / KEPT).exists() == (key != "acknowledged")
     assert not (tmp_path / "damaged.2").exists()
+
+
+def test_copy_for_a_store_that_was_behind_serves_nothing_and_is_compared_in_a_dispute(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    (tmp_path / KEPT / BEHIND_FILE).touch()
+    copy, disk = store_with(tmp_path, "store", [put("last", "900")]), PosixDisk(tmp_path)
+    opener = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
+    with closing(copy.engine), patch.object(MvccStore, "is_copy", True):
+        predecessor.store_opened(copy, UNLIMITED_BYTES)
+        assert (copy.is_corrupt, predecessor.has_work(copy)) == (True, False)
+        predecessor.is_disputed = True
+        while predecessor.has_work(copy):
+            predecessor.advance(copy)
+    assert "another value for b'last'" in read_mark(disk, KEPT).reason
 
 
 def test_folder_of_a_repair_is_compared_although_a_snapshot_has_come_since(tmp_path: Path) -> None:
