@@ -265,11 +265,11 @@ class NodeDirectory:
             sync_file(file)
 
     def has_namesake(self, user: str) -> bool:
-        """Return whether a deleted user of this name got a certificate here while the cluster followed, which works."""
+        """Return whether a deleted user of this name got a certificate here that works."""
         with suppress(OSError, ValueError):
             old = load_pem_x509_certificate(_read(Credentials(self.retired / user).certificate))
             is_trusted = old.issuer in [each.subject for each in load_pem_x509_certificates(_read(self.ca("clients")))]
-            return exists(self.unnoted / user) and is_trusted and time.time() < old.not_valid_after_utc.timestamp()
+            return is_trusted and time.time() < old.not_valid_after_utc.timestamp()
         return False
 
     def retire_users(self, list_users: Callable[[], Collection[str]]) -> list[str]:
