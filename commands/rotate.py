@@ -55,6 +55,10 @@ from protocol.urls import parse_url
 CALL_S_MAX: Final = 15.0
 RETRY_S: Final = 0.5
 REMEDY: Final = "start it, or run `actdctl member remove {}`, and then this command again"
+LOCKS_NOBODY_OUT: Final = (
+    "This rotation locks NOBODY out: a removed or stolen machine, or the holder of a token, stays root, and can keep "
+    "that. Only `actd rotate --grace 0s` ends it."
+)
 
 app = Command("rotate", __doc__)
 
@@ -365,6 +369,8 @@ def main(
         _commit_ended(node)
         return
     grace_s = console.seconds("--grace", grace, 0) if grace else lifetime_s
+    if grace_s or only == "members":
+        typer.echo(LOCKS_NOBODY_OUT)
     recipients = choose_recipients(read_members(node), to)
     with alone(node, recipients):
         rotation = Rotation(node, recipients, sides)
@@ -382,8 +388,6 @@ def main(
     for side, end_s in ends_s.items():
         until = f"until {datetime.fromtimestamp(end_s, UTC):%Y-%m-%dT%H:%M:%SZ}" if end_s else "no longer"
         typer.echo(f"Older certificates of {side} are accepted {until}.")
-    if only == "members" and not grace_s:
-        typer.echo(f"A token or a member's directory has both keys. If one was stolen, run this without `{only}`.")
     check_all_have_keys(node, recipients)
 
 

@@ -108,4 +108,4 @@ def remove(connection: Connection, name: Name, yes: Yes = False) -> None:
         if reading.needs(f"{member.id:x}"):
             raise Failure(f"the other voters would reach no quorum without {name}; see `actdctl doctor`", Exit.REFUSED)
         client.member_remove(member.id)
-    print_line(f"{name} is removed. Disable its node. Its keys stay valid until `actd rotate`, or new CAs.")
+    print_line(f"{name} is removed. Disable its node. Its keys stay valid until `actd rotate --grace 0s`, or new CAs.")
