@@ -265,7 +265,10 @@ class Admission:
         holder, queue = call.credentials.holder, self.queue
         own, rivals = self.backlog.standing_of(holder.path)
         ahead_us = min((own * cost.us + min(cost.us, self._quantum_us)) * rivals, self._backlog_us)
-        expected_ms = 0 if self._is_small(own + 1, rivals, cost) else int(ahead_us * self._elapsed_ms / self._worked_us)
+        # Refusals can keep a flood's own calls so few that one more looks like a share.
+        is_modest = not own and now >= holder.floods_until and self._backlog_us + cost.us < DELAY_MS * 1000
+        is_small = is_modest or self._is_small(own + 1, rivals, cost)
+        expected_ms = 0 if is_small else int(ahead_us * self._elapsed_ms / self._worked_us)
         timeout_ms = self.timeout_ms(call, now)
         if call.deadline is None:
             timeout_ms = min(timeout_ms, cost.timeout_at(now))
