@@ -243,7 +243,7 @@ def test_store_that_was_behind_is_deleted_only_if_its_successor_is_confirmed(
     run(world, 30)
     assert world.counts["log_snapshot_install_started"] == 1
     assert behind.disk.exists("damaged.1") == is_wrong
-    assert unshared_folders(behind.disk) == ["damaged.1"] * (is_wrong and is_third_down)
+    assert unshared_folders(behind.disk) == ["damaged.1"] * is_wrong
     assert store_of(behind).is_corrupt == is_wrong
 
 
