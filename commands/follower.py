@@ -226,7 +226,7 @@ class Follower:
         """Start the node, in the place of this process unless systemd does."""
         flags = self._flags
         if self._directory is not None:
-            init.finish(self._directory)
+            init.finish(self._directory, systemd=self._systemd)
             flags = ["start", "--dir", str(self._directory.path)]
         if no_run:
             typer.echo(f"Start the node now: actd {shlex.join(flags)}")

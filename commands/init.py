@@ -7,7 +7,9 @@ within some seconds, or if the backup has a cluster. Members that are down canno
 """
 
 import secrets
+import shlex
 import shutil
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -192,8 +194,8 @@ def prepare(node: NodeDirectory, host: str, port: int, lifetime_s: int, shared: 
     return exists(founding) and lacks_data
 
 
-def finish(node: NodeDirectory) -> None:
-    """Note that the node has its data, and say how to use it."""
+def finish(node: NodeDirectory, *, systemd: bool) -> None:
+    """Note that the node has its data, and say how to use it. Without `systemd`, this output can be the node's log."""
     (node.path / FOUNDING_FILE).unlink(missing_ok=True)
     PosixDisk(node.path).sync_dir(".")
     given = node.settings().given
@@ -203,8 +205,13 @@ def finish(node: NodeDirectory) -> None:
     if metrics := given.get("listen-metrics-urls"):
         typer.echo(f"Metrics and health, without a certificate: {metrics}/metrics and /readyz")
     typer.echo(f"The settings are in {node.config}.\n")
-    join = console.join_command(node, TOKEN_TTL_S)
-    typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
+    if systemd or sys.stdout.isatty():
+        join = console.join_command(node, TOKEN_TTL_S)
+        typer.echo(f"To add a machine, run this there within an hour (`actd token` prints a new line):\n\n    {join}\n")
+    else:
+        typer.echo(
+            f"To add a machine, run the line there that `actd token --dir {shlex.quote(str(node.path))}` prints.\n"
+        )
     typer.echo(f"To use actdctl or etcdctl as root:\n\n    {console.login_line(node, node.root)}\n")
 
 
@@ -249,7 +256,7 @@ def main(
         raise ConfigError(f"{restore}: is no snapshot file, and no URL of a backup such as file:///var/backups/actd")
     if prepare(node, host, port, lifetime_s, shared, restore):
         write_first_data(node, source)
-    finish(node)
+    finish(node, systemd=systemd)
     console.run_node(node, systemd=systemd)
 
 

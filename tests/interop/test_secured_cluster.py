@@ -32,7 +32,7 @@ from actors.tls.expiry import DAY_S
 from actors.tls.x509 import issue, make_key, signing_request
 from commands import init, join, join_token, renew, restore, rotate, snapshot, start, user
 from commands.command import Command
-from commands.pki import keeper, port
+from commands.pki import console, keeper, port
 from commands.pki.authorities import SIDES, Authorities
 from commands.pki.directory import FOUNDING_FILE, Credentials, NodeDirectory, new_member
 from commands.pki.ended import ENDED_ROLE, read_ended
@@ -97,14 +97,14 @@ def join_line(node: NodeDirectory) -> list[str]:
 
 @contextmanager
 def founded(directory: Path, lifetime: str) -> Iterator[Machines]:
-    """Two machines join at the same time, with the token that `init` prints."""
+    """Two machines join at the same time, with one token."""
     machines, backup = Machines(directory), f"--backup-url={(directory / 'bucket').as_uri()}"
     (directory / "bucket").mkdir()
     with cluster_slot():
         try:
             first = machines.run(0, "init", *machines.address(0), f"--lifetime={lifetime}", backup)
             wait_until(lambda: "users/root/env" in first.log, WAIT_S, lambda: first.log)
-            line = next(shlex.split(line) for line in first.log.splitlines() if line.startswith("    actd join"))
+            line = shlex.split(console.join_command(machines.nodes[0], 3600))
             machines.token = line[-1]
             for number in (1, 2):
                 machines.run(number, *line[1:3], machines.token, *machines.address(number))

@@ -324,8 +324,8 @@ def test_interrupted_init_is_finished_but_lost_data_is_not_replaced(
     authorities = node.authorities()
     assert not node.has_data
     assert "`actd init` has not finished" in CliRunner().invoke(start.app, arguments[1:]).output
-    for _ in range(2):
-        assert "actd join 127.0.0.1 " in CliRunner().invoke(init.app, arguments).output
+    assert "<<<" not in CliRunner().invoke(init.app, arguments).output, "a log gets no token"
+    assert "actd join 127.0.0.1 " in CliRunner().invoke(init.app, [*arguments, "--systemd"]).output
     assert (node.has_data, node.authorities()) == (True, authorities)
     assert "its own --dir" in CliRunner().invoke(init.app, ["--host=127.0.0.2", arguments[1]]).output
     node.data.rename(tmp_path / "lost")
