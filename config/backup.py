@@ -1,6 +1,5 @@
 """The section `[backup]`. No error repeats a URL or a recipient, because a wrong one can have a secret in it."""
 
-import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from protocol.durations import duration_s
 
+RECIPIENTS_MAX: Final = 50
 _TIME_S_MAX: Final = 10**12
 
 
@@ -76,6 +76,8 @@ class BackupConfig(BaseModel):
     def _public_keys(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         import pyrage  # only nodes with a backup load it
 
+        if len(value) > RECIPIENTS_MAX:
+            raise ValueError(f"give {RECIPIENTS_MAX} at most")
         for number, recipient in enumerate(value, 1):
             try:
                 pyrage.x25519.Recipient.from_str(recipient)
@@ -85,9 +87,10 @@ class BackupConfig(BaseModel):
 
     @field_validator("identity_file")
     @classmethod
-    def _readable(cls, value: str) -> str:
-        if value and not os.access(value, os.R_OK):
-            raise ValueError("cannot be read; give the file that `age-keygen` wrote")
+    def _is_path(cls, value: str) -> str:
+        """One that cannot be read keeps no member from serving: only what reads the backup fails, and says so."""
+        if "AGE-SECRET-KEY-" in value:
+            raise ValueError("is a private key; give the file that `age-keygen` wrote")
         return value and str(Path(value).absolute())
 
     @model_validator(mode="after")

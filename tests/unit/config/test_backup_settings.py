@@ -29,7 +29,7 @@ URL = "--backup-url=s3://bucket"
         ([URL, "--backup-keep=6m"], "--backup-keep: m could be minutes or months"),
         ([URL, "--backup-verify-every=daily"], "--backup-verify-every: must be a time"),
         ([URL, f"--backup-recipients={KEY}"], "--backup-recipients: number 1 is no public key"),
-        ([URL, "--backup-identity-file=/absent"], "--backup-identity-file: cannot be read"),
+        ([URL, f"--backup-identity-file={KEY}"], "--backup-identity-file: is a private key"),
         ([URL, f"--backup-recipients={KEY.to_public()}", "--backup-verify-every=1d"], "needs --backup-identity-file"),
     ],
 )
