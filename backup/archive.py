@@ -38,6 +38,7 @@ from backup.catalog import (
     StoreFile,
 )
 from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, Measurement, Note, Piece, Point
+from config.backup import RECIPIENTS_MAX
 from protocol.entries import Entry, check_checksums
 from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
@@ -56,6 +57,11 @@ SCRUB_MS: Final = 7 * plans.DAY_MS
 """A leader reads each file once in this time."""
 SCRUB_STEP_MS_MAX: Final = plans.DAY_MS
 """A leap of the clock makes no more files due at once."""
+AGE_WORDS_MAX: Final = 4 * RECIPIENTS_MAX + 20
+AGE_WORD_BYTES: Final = 32
+"""The library parses a header in quadratic time. It has four words for each recipient, and a few random ones."""
+ZIP_DIRECTORY_BYTES_MAX: Final = 2 << 20
+"""That of 3,600 parts has a third of it. Parsed, it takes ten times as much."""
 ZSTD_LEVEL: Final = 1
 DECOMPRESSED_AT_ONCE_BYTES: Final = 256 << 10
 """Larger buffers come fresh from the kernel each time, which takes five times as long as the work."""
@@ -605,7 +611,7 @@ class Archive:
         if not log.level:
             return [(log, data)]
         try:
-            with ZipFile(BytesIO(data)) as zipped:
+            with ZipFile(BytesIO(data if _has_small_directory(data) else b"")) as zipped:
                 packed = zipped.infolist()
                 size = sum(each.compress_size if each.compress_type == ZIP_STORED else len(data) for each in packed)
                 folder, usable = log.name.rpartition("/")[0], packed if size < len(data) else []
@@ -660,6 +666,9 @@ class Archive:
             yield piece
 
     def _decrypt(self, name: str, data: bytes) -> bytes:
+        header, end, _ = data[: AGE_WORDS_MAX * AGE_WORD_BYTES].partition(b"\n--- ")
+        if not end or len(header.split()) > AGE_WORDS_MAX:
+            raise self.damage(name, "is no valid file of age")
         try:
             return bytes(pyrage.decrypt(data, self._identities or [pyrage.x25519.Identity.generate()]))
         except pyrage.DecryptError as error:
@@ -678,6 +687,12 @@ def _witnesses(listed: Mapping[str, Stored]) -> list[str]:
     by_age = sorted(chosen, key=lambda name: (listed[name].unix_ms, name))
     places = {(len(by_age) - 1) * step // (WITNESSES_MAX - 1) for step in range(WITNESSES_MAX)} if by_age else ()
     return sorted((by_age[place] for place in places), key=lambda name: (listed[name].size, name))
+
+
+def _has_small_directory(zipped: bytes) -> bool:
+    """Return whether its last record says so, and has no comment and none of ZIP64 before it (APPNOTE.TXT, 4.3.16)."""
+    is_plain = zipped[-22:-18] == b"PK\5\6" and zipped[-2:] == b"\0\0" and zipped[-42:-38] != b"PK\6\7"
+    return is_plain and int.from_bytes(zipped[-10:-6], "little") <= ZIP_DIRECTORY_BYTES_MAX
 
 
 def _part(folder: str, packed: ZipInfo) -> LogFile:

@@ -182,7 +182,12 @@ def _masked(text: str) -> str:
 
 
 def within_deadline[Result](
-    request: Callable[[], Result], size: int, *, can_repeat: bool = True, bytes_per_s: float = 0
+    request: Callable[[], Result],
+    size: int,
+    *,
+    can_repeat: bool = True,
+    bytes_per_s: float = 0,
+    on_late: Callable[[], object] = int,
 ) -> Result:
     """Return the first answer to a request for `size` bytes. If it is late, it is sent again beside the first.
 
@@ -214,6 +219,7 @@ def within_deadline[Result](
             threading.Thread(target=send, daemon=True).start()
         with suppress(queue.Empty):
             return answers.get(timeout=wait_s).result()
+        on_late()
     raise TimeoutError(f"no answer within {deadline_s:.0f} s")
 
 
@@ -221,16 +227,30 @@ class ObjectStore:
     """A prefix in S3, Google Cloud Storage or Azure. Each request has a deadline that follows from its size."""
 
     def __init__(self, url: str, *, probes: bool = False) -> None:
-        from obstore.store import from_url  # only here, because it starts threads
-
         self._url, self._probes = url, probes
         self._bytes_per_s: float = FAST_BYTES_PER_S
+        self._renewing = threading.Lock()
         with _failing(url):
-            # obstore's own limit is 30 s for any size. Its `client_options` would replace those of the environment.
-            for cloud in CLOUDS:
-                os.environ.setdefault(f"{cloud}TIMEOUT", f"{ABANDONED_S}s")
-            retries = {"max_retries": RETRIES_MAX}
-            self._store = from_url(url, retry_config=retries)  # type: ignore[call-overload]  # a TypedDict
+            self._store = self._connect()
+
+    def _connect(self) -> Any:
+        from obstore.store import from_url  # only here, because it starts threads
+
+        # obstore's own limit is 30 s for any size. Its `client_options` would replace those of the environment.
+        for cloud in CLOUDS:
+            os.environ.setdefault(f"{cloud}TIMEOUT", f"{ABANDONED_S}s")
+        return from_url(self._url, retry_config={"max_retries": RETRIES_MAX})
+
+    def _ask[Result](self, request: Callable[[], Result], size: int, **options: Any) -> Result:
+        """As `within_deadline`. A late request ends the use of the open connections: a NAT can have forgotten all."""
+        store = self._store
+
+        def renew() -> None:
+            with self._renewing:
+                if self._store is store:
+                    self._store = self._connect()
+
+        return within_deadline(request, size, on_late=renew, **options)
 
     def list(self, prefix: str) -> dict[str, Stored]:
         try:
@@ -274,13 +294,11 @@ class ObjectStore:
             return pages, next(pages, None)
 
         with _failing(self._url):
-            pages, page = within_deadline(partial(next_page, []), PAGE_BYTES)
+            pages, page = self._ask(partial(next_page, []), PAGE_BYTES)
             while page:
                 for each in page:
                     files[each["path"]] = Stored(each["size"], int(each["last_modified"].timestamp() * 1000))
-                pages, page = within_deadline(
-                    partial(next_page, [pages]), PAGE_BYTES, can_repeat=len(begun) <= RETRIES_MAX
-                )
+                pages, page = self._ask(partial(next_page, [pages]), PAGE_BYTES, can_repeat=len(begun) <= RETRIES_MAX)
             return files
 
     def get(self, name: str) -> bytes:
@@ -296,7 +314,7 @@ class ObjectStore:
 
         with _failing(f"{self._url}/{name}", passes=FileNotFoundError):
             try:
-                answers = [within_deadline(partial(self._store.get, name), 0)]
+                answers = [self._ask(lambda: self._store.get(name), 0)]
             except PermissionDeniedError:
                 raise FileNotFoundError(name) from None
             size = answers[0].meta["size"]
@@ -305,22 +323,24 @@ class ObjectStore:
                 answer = answers.pop() if answers else self._store.get(name)
                 return bytes(answer.bytes()) if answer.meta["size"] <= FILE_BYTES_MAX else b""
 
-            return within_deadline(body, size)
+            return self._ask(body, size)
 
     def put(self, name: str, data: bytes) -> None:
-        began, put = time.monotonic(), partial(self._store.put, name, data, use_multipart=False)
+        began = time.monotonic()
         with _failing(self._url):
-            within_deadline(put, len(data), bytes_per_s=self._bytes_per_s)
+            self._ask(
+                lambda: self._store.put(name, data, use_multipart=False), len(data), bytes_per_s=self._bytes_per_s
+            )
         if len(data) >= MEASURED_BYTES_MIN:  # on a slow link, each repeat would take half of it
             self._bytes_per_s = len(data) / (time.monotonic() - began)
 
     def time_of(self, name: str) -> int:
         with _failing(self._url):
-            return int(within_deadline(partial(self._store.head, name), 0)["last_modified"].timestamp() * 1000)
+            return int(self._ask(lambda: self._store.head(name), 0)["last_modified"].timestamp() * 1000)
 
     def delete(self, name: str) -> None:
         with _failing(self._url), suppress(FileNotFoundError):
-            within_deadline(partial(self._store.delete, name), 0)
+            self._ask(lambda: self._store.delete(name), 0)
 
 
 class Directory:

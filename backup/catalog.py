@@ -28,6 +28,8 @@ UNREADABLE: Final = "is missing, or may not be read"
 STARTS_MAX: Final = 100
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
+ABOUTS_SKIPPED_MAX: Final = 10
+"""They are numbered in a row, so a damaged one that is further after a valid one is not the cluster's."""
 NAME_AHEAD_MS_MAX: Final = 86_400_000
 
 
@@ -221,7 +223,10 @@ class History:
         abouts = [listing.contents[note.name] for note in self.notes("about")]
         newest = max([0, *(note.number for note in self.notes("about"))])
         later = [file for file in files if isinstance(file, Note) and file.kind == "about" and file.number > newest]
+        later = [note for note in later if not abouts or note.number <= newest + len(later) + ABOUTS_SKIPPED_MAX]
         unread = [note.name for note in later if note.name in listing.unread]
+        if not (abouts or unread) and len(cut := [note.name for note in later if note.size]) >= ABOUT_COPIES:
+            unread = cut
         is_unknown = len(unread) >= (ABOUT_COPIES if abouts else 1)
         self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if is_unknown else ""
         """Why its timeline and its `keep` are unknown, although they were written down."""
@@ -302,6 +307,16 @@ class History:
         """Return the redundant log files that no merged one stands for. Another writer has made them."""
         merged = [log for log in self.logs if log.level]
         return [log for log in self.redundant if all(not each.first <= log.first <= each.last.index for each in merged)]
+
+    def misses(self, name: str) -> bool:
+        """Return whether a damaged file can have had something that the valid ones lack."""
+        _, file = parse(name) or (None, None)
+        if isinstance(file, Piece):
+            is_known = all(each in self.manifests for each in self.files if isinstance(each, Copy))
+            return not is_known or any(name.rpartition("/")[2] in self.pieces_of(copy) for copy in self.manifests)
+        if isinstance(file, LogFile):
+            return not any(first.index < file.first and file.last.index <= last.index for first, last in self.spans)
+        return True
 
     def notes(self, kind: str) -> list[Note]:
         return [note for note in self._notes if note.kind == kind]

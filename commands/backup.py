@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Final
+from zlib import crc32
 
 import typer
 
@@ -200,9 +201,9 @@ class Source:
                 if position.mismatch:
                     typer.echo(f"warning: that copy differs from its source: {position.mismatch}", err=True)
             self.has_authentication = store.auth.enabled
-            revision = (
-                self.highest_revision + bump if bump else revision_by_clock(self.highest_revision, self._began_ms)
-            )
+            self._ends.append(Point.of(store.state()))  # a running cluster can have gone on since the listing
+            self.highest_revision = highest = max(end.revision for end in self._ends)
+            revision = highest + bump if bump else revision_by_clock(highest, self._began_ms)
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
             if bump != 0 and revision >= BEGIN_MAX:
                 raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")
@@ -222,8 +223,10 @@ class Source:
         for earlier in catalog.ancestors(history) if every_copy else ():
             typer.echo(f"warning: this has not read --generation {earlier.generation.began_ms}", err=True)
         for name, reason in history.damaged.items():
-            error = ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
-            raise _with_alarm(error, self._archive, generation)
+            if history.misses(name):
+                error = ArchiveError(f"{name}: {reason}; `actd backup list` shows what is restorable")
+                raise _with_alarm(error, self._archive, generation)
+            typer.echo(f"warning: {name}: {reason}; nothing needs it, so you can delete it", err=True)
         if history.has_lost_files():
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
         self._archive.check_written(self._history, written)
@@ -247,16 +250,24 @@ class Source:
 
 
 def _with_alarm(error: ArchiveError, archive: Archive, generation: Generation) -> ArchiveError:
-    """Leave the note that asks the cluster for a new copy; return the error with what follows."""
+    """Leave the note that asks the cluster for a new copy; return the error with what follows.
+
+    The same damaged files ask only once if the end is restorable, because such copies are not thinned out.
+    """
     try:
         catalog = archive.catalog(generation.cluster)
+        history, number = catalog.histories.get(generation), time.time_ns()
+        if history and history.damaged and history.spans and history.spans[-1].last.index == history.end.index:
+            number = crc32(" ".join(sorted(history.damaged)).encode())
+            if history.about and number in history.about.served:
+                return ArchiveError(f"{error}. The cluster has made a new copy since")
         heirs = [
             each.generation
             for each in catalog.tips()
             if generation in [at.generation for at in catalog.ancestors(each)]
         ]
         for each in (generation, *heirs):  # a leader reads only those of its own generation
-            archive.write_note(each, "damaged", time.time_ns())
+            archive.write_note(each, "damaged", number, may_be_old=True)
     except BucketFailed:
         return ArchiveError(f"{error}. Have the cluster make a new copy: `actd backup copy`")
     return ArchiveError(f"{error}. The cluster is asked for a new copy")

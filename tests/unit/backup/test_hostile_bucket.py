@@ -21,6 +21,7 @@ from unittest import mock
 from urllib.parse import parse_qsl, urlsplit
 
 import msgpack
+import pyrage
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -32,15 +33,17 @@ from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
 from backup.archive import JSON_BYTES_MAX, Archive, FileDamaged, clusters_of
 from backup.bucket import Directory, ObjectStore
-from backup.catalog import ArchiveError, Target, point_text
+from backup.catalog import About, ArchiveError, Target, point_text
 from backup.succession import claim_founding
+from commands.backup import _with_alarm
 from commands.init import check_unused
-from config.backup import BackupConfig
+from config.backup import RECIPIENTS_MAX, BackupConfig
 from protocol.errors import ConfigError, DiskFailed
 from protocol.types import ClusterId
 from testing.simulator.storage.recorder import GENERATION
 
 FOLDER = GENERATION.folder
+AGE = b"age-encryption.org/v1\n"
 BOMB = zstd.compress(bytes(names.FILE_BYTES_MAX + 1))
 
 
@@ -66,6 +69,11 @@ def last_copy(world: World, change: Callable[[bytes], bytes], *pieces: bytes) ->
     return added | {names.sealed(f"{FOLDER}/copies/{world.point.text}-1", manifest, names.MANIFEST): manifest}
 
 
+def junk_notes(world: World) -> dict[str, bytes]:
+    world.archive.write_about(world.history(), About(keep_ms=1 << 40))
+    return {f"{FOLDER}/about/{number}-4-00000000.json": b"junk" for number in (900, 901)}
+
+
 ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
     "empty, with a later term": lambda _: {f"{FOLDER}/log/000000000001-000000000001-t99-r1-1-7-00000000.zst": b""},
     "its size, and a later term": lambda _: {f"{FOLDER}/log/000000000001-000000000001-t99-r1-1-0-00000000.zst": b""},
@@ -77,6 +85,9 @@ ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
     "a log that is no zstd": lambda world: whole_log(world, b"text"),
     "a log with other rows": lambda world: whole_log(world, zstd.compress(msgpack.packb([[1]] * world.point.index))),
     "a compressed zip": lambda world: whole_log(world, zipped("x", bytes(1 << 20)), names.MERGED[0]),
+    "an endless header of age": lambda world: whole_log(
+        world, AGE + b"-> a\n\n" * 100_000 + b"--- a\n", names.ENCRYPTED
+    ),
     "a manifest with a path": lambda world: last_copy(world, lambda data: data.replace(b'"name":"', b'"name":"../')),
     "a manifest of another moment": lambda world: last_copy(world, bytes),
     "a piece that unpacks too far": lambda world: last_copy(world, bytes, BOMB),
@@ -86,6 +97,7 @@ ADDED: dict[str, Callable[[World], dict[str, bytes]]] = {
     "a manifest without files": lambda world: last_copy(world, lambda _: b'{"hash":0,"files":[]}'),
     "a huge manifest": lambda world: last_copy(world, lambda data: data + b" " * JSON_BYTES_MAX),
     "empty notes": lambda _: {f"{FOLDER}/about/{number}-0-00000000.json": b"" for number in (98, 99)},
+    "junk after valid notes": junk_notes,
     "an empty alarm": lambda _: {f"{FOLDER}/damaged/1-0-00000000.json": b""},
     "a note that is no JSON": lambda _: {names.sealed(f"{FOLDER}/about/9", b"[", names.MANIFEST): b"["},
 }
@@ -119,6 +131,50 @@ def test_a_few_small_files_fill_no_disk(*, is_one_piece: bool) -> None:
     with pytest.raises(FileDamaged, match="copies/"):
         replay._fetch("restored", history, history.copies[-1])
     assert not any(replay._disk.open(f"restored/{name}").size() for name in replay._disk.list("restored"))
+
+
+def test_a_large_directory_of_a_zip_is_not_parsed() -> None:
+    world, file = World(), io.BytesIO()
+    with zipfile.ZipFile(file, "w") as zipped_file:
+        for number in range(100):
+            zipped_file.writestr(f"{number:030000}", b"")
+    world.bucket |= (added := whole_log(world, file.getvalue(), names.MERGED[0]))
+    with mock.patch.object(zipfile.ZipInfo, "_decodeExtra") as parsed:
+        assert added.keys() <= world.history().damaged.keys()
+    assert not parsed.called
+
+
+def test_a_file_for_the_most_recipients_is_read() -> None:
+    others = [str(pyrage.x25519.Identity.generate().to_public()) for _ in range(RECIPIENTS_MAX - 1)]
+    world = World(str(KEY.to_public()), *others)
+    world.seconds(20)
+    assert hash_of(world.restore()) == world.hash
+
+
+def test_notes_that_are_all_cut_leave_the_keep_unknown() -> None:
+    world = World()
+    world.archive.write_about(world.history(), About(keep_ms=1 << 40))
+    for name in [name for name in world.bucket if "/about/" in name]:
+        world.bucket[name] = b""
+    with pytest.raises(ArchiveError, match="has 0 bytes"):
+        world.tidy(keep_ms=1)
+
+
+def test_verify_passes_an_added_file_and_asks_only_once_for_a_damaged_one() -> None:
+    world = World()
+    (log,) = world.seconds(1)
+    world.copy()
+    world.seconds(1)
+    world.archive.write_about(world.history(), About(keep_ms=1 << 40))
+    world.bucket[added := f"{FOLDER}/pieces/000000000001-abcdef-7-00000000.zst"] = world.bucket[log.name] = b""
+    assert [world.history().misses(name) for name in (added, log.name)] == [False, True]
+    error = ArchiveError("damaged")
+    assert "is asked" in str(_with_alarm(error, world.archive, GENERATION))
+    (note,) = world.history().notes("damaged")
+    world.archive.delete(note)
+    world.archive.write_about(world.history(), About(keep_ms=1 << 40, served=(note.number,)))
+    assert "has made" in str(_with_alarm(error, world.archive, GENERATION))
+    assert not world.history().notes("damaged")
 
 
 def test_only_a_valid_manifest_asks_for_room() -> None:
@@ -363,17 +419,18 @@ def test_object_with_two_slashes_is_passed_over_or_named(monkeypatch: pytest.Mon
         server.shutdown()
 
 
-def test_listing_begins_again_beside_a_page_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    store, ended, listings = ObjectStore("memory:///"), threading.Event(), itertools.count()
+def test_listing_begins_again_on_a_new_connection_beside_a_page_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, ended = ObjectStore("memory:///"), threading.Event()
 
-    def pages(*_arguments: object, **_options: object) -> Iterator[object]:
-        is_first = not next(listings)
+    def pages(*_arguments: object, is_first: bool = False, **_options: object) -> Iterator[object]:
         for path in "ab":
             yield [{"path": path, "size": 1, "last_modified": datetime.now(UTC)}]
             ended.wait(None if is_first else 0)
 
     monkeypatch.setattr("backup.bucket.PAGE_BYTES", 0)
-    monkeypatch.setattr(store, "_store", SimpleNamespace(list=pages))
+    dead = SimpleNamespace(list=lambda *_arguments, **_options: pages(is_first=True))
+    monkeypatch.setattr(store, "_store", dead)
+    monkeypatch.setattr(store, "_connect", lambda: SimpleNamespace(list=pages))
     assert list(store.list("v1")) == ["a", "b"]
     ended.set()
 
