@@ -498,7 +498,11 @@ class BackupActor:
         is_own = history.about is None or not history.about.lineage or self._about.follows(history.about)
         is_own &= bool(read.generation) and not history.is_forked and not self._has_met_clone
         for end in dict.fromkeys((history.end, history.named_end)):
-            is_own = is_own and not (yield from self._read(end)).is_foreign
+            if is_own and (yield from self._read(end)).is_foreign:
+                is_own = False
+                yield from self._clock.on_parted(history.points, self._read)
+        # An only voter at another address can be the clone of a whole disk, and needs nobody's vote.
+        is_own &= not (read.is_elsewhere and history.about and history.about.peer_urls != read.peer_urls)
         for log in history.covered():  # a clone's file that the next tidying would delete
             if is_own and (yield from self._read(log.last)).is_foreign:
                 is_intact = call(partial(self._archive.has_intact, [log.name]))
@@ -815,7 +819,8 @@ class BackupActor:
             self._tasks.tell_raft(DropSnapshot(name=self._checkpoint))
         self._tasks.log("info", "backup_copied", index=point.index, revision=point.revision)
         self._copied, self._is_doubted = point.index, False
-        self._about = self._about.model_copy(update={"served": tuple(note.number for note in requests)})
+        served = tuple(dict.fromkeys([*self._about.served[-STARTS_MAX:], *(note.number for note in requests)]))
+        self._about = self._about.model_copy(update={"served": served})
         for note in wanted:
             with suppress(NodeError):  # the bucket may refuse deletions
                 yield partial(self._archive.delete, note)

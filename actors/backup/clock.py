@@ -30,7 +30,7 @@ PROBE_MS_MAX: Final = 1500
 """A slower request is sent twice, and shows only an error that is larger than its duration."""
 SLOW_MS_MAX: Final = 10_000
 NOISE_MS: Final = 1500
-"""A smaller change is not noted. S3 tells whole seconds."""
+"""A smaller change is noted only if it leaves the tolerance. S3 tells whole seconds."""
 OFFSET_NOISE_MS: Final = 500
 """The readings of the members' time before and after a probe must agree so well."""
 POLL_MS: Final = 50
@@ -66,6 +66,7 @@ class Clock:
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
         """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
+        self._parted: Point | None = None
         self._inherited: tuple[int, Point] | None = None
         """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
@@ -111,11 +112,22 @@ class Clock:
         needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
         self._missing = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
 
+    def on_parted(self, points: Sequence[Point], read: Callable[[Point], Task[LogRead]]) -> Task[None]:
+        """Find the last of a generation's `points` that the log has, as after a rollback. No later time is sure."""
+        shared, foreign = -1, len(points)
+        while foreign - shared > 1:
+            middle = (shared + foreign) // 2
+            shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
+        last = points[shared] if shared >= 0 else NOWHERE
+        self._parted = last._replace(revision=max(last.revision - 1, 1))  # also if nothing was written since
+
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
         self._generation, self._since, self._unnoted = history.generation, since, unmeasured(history)
         if since.revision > 1 and all(each.ahead_ms is None for each in measurements(history)):
             self._unnoted = [Measurement(NOWHERE, since, None)]
+        if self._parted is not None:
+            self._unnoted.append(Measurement(self._parted, since, None))
         self._learn(*measurements(history))
         self._tasks.add("record", self._keep_recording(), self._tasks.now)
         self._tasks.add("clock", self._keep_measuring(is_held), self._tasks.now)
@@ -231,7 +243,8 @@ class Clock:
         return min(max(self._noted_ms or 0, began + difference_ms), ended + difference_ms)
 
     def _differs(self, ahead_ms: int) -> bool:
-        return self._noted_ms is None or abs(ahead_ms - self._noted_ms) > NOISE_MS
+        noted_ms = self._noted_ms
+        return noted_ms is None or abs(ahead_ms - noted_ms) > NOISE_MS or abs(noted_ms) <= STEP_MS_MAX < abs(ahead_ms)
 
     def _note(self, measured: Measurement) -> Task[None]:
         """A bucket that has seen the clock ahead has one of its own, unlike a folder on this machine."""

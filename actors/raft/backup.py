@@ -46,6 +46,7 @@ from raft import membership
 from raft.configuration import Configuration
 from raft.core import Raft
 from raft.log import Log as RaftLog
+from raft.recovery import moved_urls
 
 POINT_DISTANCE_BYTES: Final = 4 << 20
 """Entries between two points that are remembered. A file of the backup ends at a point."""
@@ -295,10 +296,14 @@ class BackupFeed:
             found = {"is_foreign": True}  # the next leader may have these entries, and a noted gap would stay
         core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after
         committed = membership.committed_configuration(core)
+        urls = listed = committed.voter_urls()
+        if committed.voters == (core.member,) and listed:
+            urls = (moved_urls(committed.members[core.member], self._actor.identity.peer_urls),)
         read = LogRead(
             lineage=committed.timelines,
             voters=committed.voters if committed.version >= V0_4 else (),
-            peer_urls=committed.voter_urls(),
+            peer_urls=urls,
+            is_elsewhere=urls != listed,
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,

@@ -41,7 +41,8 @@ class LogRead(LocalMessage):
     `is_cut`: the log does not have them any more, and `end` is the newest point. `is_foreign`: the log contradicts the
     point. `generation`, `lineage`, `voters` and their `peer_urls` are those of the committed configuration, and
     `unix_ms` is the members' time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that
-    the store has skipped. `is_finishing`: the node stops. `hold`: as `Fence.hold`.
+    the store has skipped. `is_finishing`: the node stops. `hold`: as `Fence.hold`. `is_elsewhere`: this is the only
+    voter, and runs at another address than its member's, which `peer_urls` then has.
     """
 
     entries: tuple[Entry, ...] = ()
@@ -58,6 +59,7 @@ class LogRead(LocalMessage):
     is_sure: bool = True
     skipped: int = 0
     is_finishing: bool = False
+    is_elsewhere: bool = False
     has_leader: bool = True
     hold: int = 0
     headroom_bytes: int = 0

@@ -2,7 +2,7 @@
 
 import random
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from unittest.mock import Mock
@@ -184,6 +184,33 @@ def test_history_knows_a_wrong_clock_also_after_a_start_without_the_bucket(error
     node.boot(1000 * error_s)
     after = node.run(20)
     assert [node.in_history(each) for each in (before[1], wrong[2], after[1])] == [before[1], None, None]
+
+
+def test_clock_that_creeps_out_of_the_tolerance_is_noted() -> None:
+    node = Node()
+    node.boot(-1900)
+    node.run(10)
+    node.pause(1400)
+    node.run(70)
+    assert round(node.actor._clock.ahead_s) == -3
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_no_time_is_answered_from_the_last_common_file_to_the_start_after_a_rollback(*, writes: bool) -> None:
+    node = Node()
+    node.boot(0)
+    revisions = node.run(30)
+    lost = node.world.history().points[-1]._replace(index=999, revision=999)
+    points = [*node.world.history().points, lost]
+
+    def read(point: Point) -> Iterator[object]:
+        yield from ()
+        return Mock(is_foreign=point == lost)
+
+    node.boot(0)
+    list(node.actor._clock.on_parted(points, read))
+    later = node.run(20, writes=writes)
+    assert [node.in_history(each) for each in (revisions[1], revisions[-1], *later)] == [revisions[1], None, *later]
 
 
 def test_member_without_a_backup_ends_the_errors_that_last() -> None:

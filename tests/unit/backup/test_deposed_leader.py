@@ -18,7 +18,7 @@ from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
 from backup.archive import Archive
 from backup.bucket import BucketFailed, open_bucket
-from backup.catalog import ArchiveError, History, Target
+from backup.catalog import About, ArchiveError, History, Target
 from backup.names import NOTE, Point
 from backup.succession import BEAT_MS, replacement_of
 from backup.witnesses import awaits_hash
@@ -120,6 +120,17 @@ def test_deposed_leader_no_longer_proposes_its_generation() -> None:
 def test_copy_waits_for_the_own_hash_of_a_check_that_others_have_answered(logged: tuple, waits: bool) -> None:
     awaits = partial(awaits_hash, MemberId(1), [MemberHash(number, member, 7) for number, member in logged])
     assert (awaits(needs_witness=False), awaits(needs_witness=True)) == (waits, waits or len(logged) < 2)
+
+
+@pytest.mark.parametrize(("noted", "is_elsewhere"), [("old", True), ("new", True), ("old", False)])
+def test_only_voter_at_another_address_continues_only_what_was_written_there(noted: str, *, is_elsewhere: bool) -> None:
+    leader = Leader(generation=GENERATION.began_ms)
+    archive = leader.store.archive
+    archive.write_about(archive.catalog().histories[GENERATION], About(keep_ms=1, voters=(1,), peer_urls=((noted,),)))
+    leader.read = leader.read.model_copy(
+        update={"voters": (1,), "peer_urls": (("new",),), "is_elsewhere": is_elsewhere}
+    )
+    assert begins_generation(leader.run(1000)) == (is_elsewhere and noted == "old")
 
 
 def test_only_voter_begins_its_generation_also_at_a_stop() -> None:
