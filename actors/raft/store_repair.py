@@ -4,8 +4,8 @@ The member asks the leader for a snapshot with each reply to a heartbeat. A lead
 copies of its damage, so it hands the leadership to a voter with a whole store.
 
 Invariant: the new store is not older than the old one, which clients have seen. So a store that is still in use gets no
-more entries once the leader has begun to offer snapshots. Those wait in memory, so the copy is given up before a member
-that the quorum needs would refuse more.
+more entries once the leader has begun to offer snapshots. Those wait in memory, so the copy is given up if the quorum
+waits for a member that takes no more.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ PAUSE_ELECTION_TIMEOUTS: Final = 30
 RETRY_ELECTION_TIMEOUTS: Final = 2
 """Time between the first two transfers of the leadership. It doubles, because the target may be damaged too."""
 OUTRUN: Final = "the writes during it have reached their memory limit, and the quorum needs this member"
-POSTPONED: Final = "a quorum of whole voters without it, or fewer writes"
+POSTPONED: Final = "its next attempt, which needs a quorum without it, or fewer writes"
 
 
 class StoreRepair:
@@ -57,20 +57,20 @@ class StoreRepair:
     def _judge(self, damage: StoreDamage, core: Raft, *, is_starting: bool = False) -> StoreVerdict:
         fault = StoreFault.UNREADABLE if damage.is_usable else StoreFault.UNUSABLE
         evidence = StoreEvidence(fault, damage.may_repair, _has_other_voters(core), is_starting)
-        verdict = judge_store(evidence._replace(stalls_quorum=self._is_postponed(core)))
+        verdict = judge_store(evidence._replace(stalls_quorum=core.now < self._postponed_until))
         core.wants_store = verdict is StoreVerdict.REPLACE
         if verdict is StoreVerdict.STOP:
             reason = f"{damage.reason}. Its repair would need {_waits_for(damage, core)}; see docs/repair.md"
             self._actor.halt(Halt(reason, failed=True, fatal=True))
         return verdict
 
-    def _is_postponed(self, core: Raft) -> bool:
-        return core.now < self._postponed_until and self._is_needed(core)
-
-    def _is_needed(self, core: Raft) -> bool:
-        """Whether the other voters that answer, and have no damage of their own, are no quorum."""
+    def _stalls_quorum(self, core: Raft) -> bool:
+        """Whether it refuses entries that the leader still has, and the others do not answer, or commit nothing."""
+        follower, timeout_ms = core.follower, core.config.election_timeout_ms
+        if follower.dropped_at is None or core.now - follower.dropped_at > timeout_ms:
+            return False
         others = [each for each in core.configuration.all_voters() if self._hears(each, core.now)]
-        return not is_quorum(core.configuration, [each for each in others if not core.reports_damage(each)])
+        return follower.dropped_at - follower.stalled_since >= timeout_ms or not is_quorum(core.configuration, others)
 
     def _wait_ms(self, core: Raft) -> int:
         return PAUSE_ELECTION_TIMEOUTS * core.config.election_timeout_ms << min(self._pauses, 8)
@@ -79,7 +79,7 @@ class StoreRepair:
         """Follow changes of the members, end a pause that has been in vain, and hand over the leadership."""
         if self.damage is None:
             return
-        if self._paused_for != NO_MEMBER and core.follower.apply_lags() and self._is_needed(core):
+        if self._paused_for != NO_MEMBER and self._stalls_quorum(core):
             self._pauses += 1
             self._postponed_until, self._copy_failure = Millis(core.now + self._wait_ms(core)), OUTRUN
             self._actor.emit(Log("warning", "repair_waits", {"waits_for": POSTPONED}))
@@ -134,7 +134,9 @@ class StoreRepair:
                 reason=damage.reason,
                 usable=damage.is_usable,
                 repairs=core.wants_store,
-                waits_for=POSTPONED if damage.is_usable and self._is_postponed(core) else _waits_for(damage, core),
+                waits_for=POSTPONED
+                if damage.is_usable and core.now < self._postponed_until
+                else _waits_for(damage, core),
                 copy_failure=self._copy_failure,
                 acknowledges=not core.follower.apply_lags(),
             )
