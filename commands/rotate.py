@@ -57,7 +57,7 @@ RETRY_S: Final = 0.5
 REMEDY: Final = "start it, or run `actdctl member remove {}`, and then this command again"
 LOCKS_NOBODY_OUT: Final = (
     "This rotation locks NOBODY out: a removed or stolen machine, or the holder of a token, stays root, and can keep "
-    "that. Only `actd rotate --grace 0s` ends it."
+    "that. Only `actd rotate --grace 0s`, without `members`, ends it."
 )
 
 app = Command("rotate", __doc__)

@@ -34,14 +34,17 @@ def make_user(client: Client, name: str, role: str) -> bool:
     """
     check_never_deleted(client, name)
     is_new, has_role = name not in client.auth.users(), role in client.auth.roles()
+    if has_role and not is_new and role not in client.auth.user_roles(name) and client.auth.role_permissions(role):
+        raise ConfigError(
+            f"{name} lacks its role {role}, so the user may have been deleted and made again. Then every copy of the "
+            f"old credentials would get the new rights; if none is left, run `actdctl role delete {role}` first"
+        )
     if is_new:
         client.auth.user_add(name, no_password=True)
     note_names(client, name)
     if role not in client.auth.user_roles(name):
-        if has_role:  # it was revoked, or is that of an earlier user with this name
-            client.auth.role_delete(role)
-            typer.echo(f"The role {role}, which {name} did not have, was deleted with its rights.")
-        client.auth.role_add(role)
+        if not has_role:  # or a run was interrupted
+            client.auth.role_add(role)
         client.auth.user_grant_role(name, role)
     return is_new
 

@@ -283,6 +283,8 @@ def test_user_with_the_name_of_a_deleted_one_inherits_nothing(machines: Machines
         assert "choose another name" in command(user.app, *second, status=2)
         assert "again" not in client.auth.users()
         client.auth.user_add("again", no_password=True)
+        assert "deleted and made again" in command(user.app, *second, status=2)
+        client.auth.role_delete(role)
         command(user.app, *second)
         assert [(each.kind, each.key) for each in client.auth.role_permissions(role)] == [("read", b"/new/")]
         client.auth.user_delete("again")
