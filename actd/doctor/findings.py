@@ -656,7 +656,7 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
     evidence += ". A copy is no second witness, so it is unknown who is right." + " No write is served." * has_alarm
     remedy = (
         "Compare the keys, leases, users and roles of both sides with a backup, or with what you know. "
-        "At a copy, `actd unshared list` names a key in which its own earlier store speaks against its source. "
+        "If the store that a copy has replaced speaks against its source, `actd unshared list` there names the key. "
         "Let a member of the right side lead, "
         "after `member promote` if it is a learner. Then stop each of the others in turn, move its store away, and "
         "start it. They become ready only after the last one:"

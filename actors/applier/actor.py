@@ -88,7 +88,7 @@ from protocol.messages.raft_applier import (
 )
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT, NOSPACE
-from protocol.types import Incarnation, Index, Millis, Revision, Term
+from protocol.types import Incarnation, Index, MemberId, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
@@ -478,7 +478,7 @@ class ApplierActor:
         is_damaged = self._damage.known is not None
         is_unshared = self.store is not None and not is_damaged and (is_disputed or self._is_unshared(message.stage))
         is_unshared |= self.store is not None and message.is_contradicted
-        is_witness = self._is_witness() and not is_damaged and (is_disputed or not is_unshared)
+        is_witness = self._is_witness(message.sender) and not is_damaged and (is_disputed or not is_unshared)
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
         self._hash_checks.cancel()
@@ -516,9 +516,10 @@ class ApplierActor:
         ]
         return effects + self._handle_after_entry()
 
-    def _is_witness(self) -> bool:
+    def _is_witness(self, source: MemberId) -> bool:
         store = self.store
-        return store is not None and store.version >= V0_4 and store.revision > 1 and not store.is_copy
+        is_own = store is not None and not (store.is_copy and store.origin == source)
+        return store is not None and store.version >= V0_4 and store.revision > 1 and is_own
 
     def _is_unshared(self, stage: str) -> bool:
         """Whether the store has writes that the snapshot lacks, because that is of older copies with a quorum."""
@@ -571,8 +572,9 @@ class ApplierActor:
         if message.result == "differs":
             reason = f"the store differs from those of the other members in hash check {message.number}"
             return self._lose_store(Damage.DIFFERS, reason)
+        if message.result == "doubted":
+            self._predecessor.note_dispute()
         if message.result in ("doubted", "decided", "agreed"):
-            self._predecessor.is_disputed |= message.result == "doubted"
             return self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT))
         if message.witnesses < 2:
             self._predecessor.note_only_witness()

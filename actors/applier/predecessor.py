@@ -87,8 +87,8 @@ class Predecessor:
         self._unix_ms = unix_ms
         self._slices: Generator[list[Effect]] | None = None
         self._is_only_witness = False
-        self.is_disputed = False
-        """Another member's hash differs from the copy's. The old store can show who is right."""
+        self._is_early = self._was_early = False
+        """It is compared for a dispute, ahead of its turn. That marks the old store, and ends nothing."""
         self._lacks_mark = False
         """The only witness has contradicted the copy, and the disk has not taken that."""
         self._verify: Callable[[], list[Effect]] | None = None
@@ -109,7 +109,7 @@ class Predecessor:
         if self._slices is not None:
             self._slices.close()
         self._slices, self._is_only_witness, self._verify, self._awaited = None, False, None, None
-        self._awaits_binding = self._lacks_mark = self.is_disputed = False
+        self._awaits_binding = self._lacks_mark = self._is_early = self._was_early = False
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
@@ -119,11 +119,18 @@ class Predecessor:
                 delete_behind(self._disk)
         folder = self._folder()
         store.is_unconfirmed = bool(folder) or self._is_held()
-        # A snapshot or another repair can come before a comparison has ended.
-        if folders := uncompared_folders(self._disk):
-            self._slices = self._compare_all(folders[::-1], store.engine)
+        self._plan(store)
         if folder and (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
             self.note_only_witness()  # after a recovery all other stores are copies of one
+
+    def _plan(self, store: MvccStore) -> None:
+        """A snapshot or another repair can come before a comparison has ended."""
+        if folders := uncompared_folders(self._disk):
+            self._slices = self._compare_all(folders[::-1], store.engine)
+
+    def note_dispute(self) -> None:
+        """Another member's hash differs from the copy's, and the old store can show a person who is right."""
+        self._is_early = self._slices is not None and not self._was_early
 
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
@@ -172,7 +179,7 @@ class Predecessor:
             return self._is_bound(store.applied)
         if (awaited := self._awaited) and store.term == awaited.term and store.applied < awaited.index:
             return self._verify is not None or self._is_bound(store.applied)
-        is_due = self._is_only_witness or self.is_disputed or not store.is_copy
+        is_due = self._is_only_witness or self._is_early or not store.is_copy
         return self._slices is not None and store.applied > 0 and is_due
 
     def advance(self, store: MvccStore) -> list[Effect]:
@@ -184,6 +191,9 @@ class Predecessor:
         except Exception as error:  # noqa: BLE001 - only the comparison fails, and the next start repeats it
             self._errors.report(error, "comparison with the old store")
         self._slices, verify, self._verify = None, self._verify, None
+        if self._is_early:
+            self._is_early, self._was_early = False, True
+            self._plan(store)
         return self.confirm(store, verify) if verify else []
 
     def _compare_all(self, folders: list[str], copy: Engine) -> Generator[list[Effect]]:
@@ -216,16 +226,20 @@ class Predecessor:
                 write_mark(self._disk, folder, Unshared(after, store, self._unix_ms() // 1000, reason))
             if what and has_store and self._is_only_witness:  # the first attempt can have failed
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
-            if self._awaits(folder):
-                write_file(self._disk, f"{folder}/{COMPARED_FILE}", b"")
-            if self._disk.exists(logged := f"{folder}/{LOGGED_FILE}"):
-                self._disk.remove(logged)
-            delete_behind(self._disk, spared=uncompared_folders(self._disk))
+            if not self._is_early:
+                self._finish(folder)
         if what:
             self._lacks_mark |= has_store and self._is_only_witness and not self._is_held()
             yield [Log("error", "copy_contradicted", {"kept": folder, "remedy": "see `actd unshared list`"})]
         elif failure:
             yield [Log("warning", "copy_not_compared", {"kept": folder, "reason": failure})]
+
+    def _finish(self, folder: str) -> None:
+        if self._awaits(folder):
+            write_file(self._disk, f"{folder}/{COMPARED_FILE}", b"")
+        if self._disk.exists(logged := f"{folder}/{LOGGED_FILE}"):
+            self._disk.remove(logged)
+        delete_behind(self._disk, spared=uncompared_folders(self._disk))
 
     def _compare_log(self, folder: str, copy: Engine) -> Generator[list[Effect], None, str]:
         """The old log has ended before this directory was bound, so a copy that is that far must have its commits."""

@@ -247,6 +247,20 @@ def test_store_that_was_behind_is_deleted_only_if_its_successor_is_confirmed(
     assert store_of(behind).is_corrupt == is_wrong
 
 
+def test_unverified_copy_is_kept_as_a_witness_against_another_source() -> None:
+    world, leader, behind, third = cluster()
+    store_of(behind).note_source(third.member)
+    store_of(behind).engine.flush()
+    behind.lose_power("script")
+    for key in (b"c", b"d", b"e"):
+        put(world, key)
+    third.lose_power("script")
+    falsify(leader)
+    behind.boot()
+    run(world, 30)
+    assert unshared_folders(behind.disk) == ["damaged.1"]
+
+
 def test_verified_copy_is_a_witness() -> None:
     world, leader, wiped, _ = cluster()
     wipe(wiped)

@@ -260,19 +260,27 @@ def test_store_that_was_only_behind_is_compared_before_it_is_deleted(tmp_path: P
     assert not (tmp_path / "damaged.2").exists()
 
 
-def test_copy_for_a_store_that_was_behind_serves_nothing_and_is_compared_in_a_dispute(tmp_path: Path) -> None:
+@pytest.mark.parametrize("value", ["100", "900"])
+def test_comparison_in_a_dispute_marks_the_old_store_and_ends_nothing(tmp_path: Path, value: str) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
     (tmp_path / KEPT / BEHIND_FILE).touch()
-    copy, disk = store_with(tmp_path, "store", [put("last", "900")]), PosixDisk(tmp_path)
+    copy, disk = store_with(tmp_path, "store", [put("last", value)]), PosixDisk(tmp_path)
     opener = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
     predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
     with closing(copy.engine), patch.object(MvccStore, "is_copy", True):
         predecessor.store_opened(copy, UNLIMITED_BYTES)
         assert (copy.is_corrupt, predecessor.has_work(copy)) == (True, False)
-        predecessor.is_disputed = True
+        for _ in range(2):
+            predecessor.note_dispute()
+            while predecessor.has_work(copy):
+                predecessor.advance(copy)
+        assert (tmp_path / KEPT).exists()
+        assert (read_mark(disk, KEPT) is None) == (value == "100")
+        predecessor.note_only_witness()  # the member that has objected loses its disk
+        effects = predecessor.confirm(copy, lambda: ["verified"])
         while predecessor.has_work(copy):
-            predecessor.advance(copy)
-    assert "another value for b'last'" in read_mark(disk, KEPT).reason
+            effects += predecessor.advance(copy)
+        assert ("verified" in effects, copy.is_corrupt) == (value == "100", value != "100")
 
 
 def test_folder_of_a_repair_is_compared_although_a_snapshot_has_come_since(tmp_path: Path) -> None:
