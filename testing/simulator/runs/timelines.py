@@ -179,6 +179,8 @@ def _knows_of_lost_cluster(world: TimelineWorld) -> bool:
 
 
 def _is_served(world: TimelineWorld) -> bool:
+    core = world.sites[0].core  # it refuses at once while its snapshot is checked
+    world.run_until(world.now_us + 3 * world.timeout_us, lambda: core is None or not core.is_unverified)
     call = world.put(world.sites[0])
     world.run_until(world.now_us + 3 * world.timeout_us, lambda: call is not None and call.end is not None)
     return call is not None and call.end is not None and call.code == ErrorCode.OK
