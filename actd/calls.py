@@ -325,7 +325,7 @@ def _read_revision(body: bytes) -> int:
     first, last = found.between or (0, 0)
     if not found.by_cluster:
         raise DoubtfulTime(first, last)
-    reason = "a rollback of the disks has lost writes, or no leader has compared its clock with the backup's bucket"
+    reason = "no leader has compared its clock with that of the backup's bucket"
     if found.ahead_ms:
         differs = f"{duration_text(abs(found.ahead_ms) / 1000)} {'ahead of' if found.ahead_ms > 0 else 'behind'}"
         reason = f"the cluster's clock was {differs} that of the backup's bucket"

@@ -84,6 +84,8 @@ def read_identities(files: Sequence[Path]) -> list[Any]:
         try:
             keys = re.findall(r"(?m)^AGE-SECRET-KEY-\w+", file.read_text(errors="replace")) or [""]
             identities += [pyrage.x25519.Identity.from_str(key) for key in keys]
+        except OSError as error:  # its name can be the key itself, in another encoding
+            raise ConfigError(f"a file with a private key cannot be read: {error.strerror}; check its path") from None
         except pyrage.IdentityError:
             raise ConfigError(f"{file}: has no private key of age; give the file that `age-keygen` wrote") from None
     return identities
@@ -134,7 +136,7 @@ class Archive:
         """Decrypt with what `file` has now, if it is named; raise `KeyMissing` if it lacks a needed key."""
         try:
             self._identities = read_identities([Path(file)]) if file else self._identities
-        except (OSError, ConfigError) as error:
+        except ConfigError as error:
             if self.recipients:
                 raise KeyMissing(f"the setting identity_file gives no key: {error}") from error
 
@@ -163,7 +165,8 @@ class Archive:
         self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
         stored_ms = {name: each.unix_ms for name, each in stored.items()}
         listing = Listing(self._contents, self.damaged, stored_ms, self._unread)
-        has_newer = any(names.is_of_later_format(name, each.size) for name, each in stored.items())
+        later = sorted((each.size, name) for name, each in stored.items() if names.is_of_later_format(name, each.size))
+        has_newer = any((data := self._fetch(name)) is None or names.is_intact(name, data) for _, name in later)
         while True:
             catalog = Catalog(files, listing, has_newer=has_newer, strangers=strangers)
             if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
@@ -712,8 +715,9 @@ def clusters_of(bucket: Bucket) -> set[int]:
     Raises:
         BucketFailed: it cannot be read.
     """
-    files = list(filter(None, map(names.parse, bucket.list(names.FORMAT_DIR))))
-    found = {generation.cluster for generation, file in files if not isinstance(file, Note)}
+    stored = bucket.list(names.FORMAT_DIR)
+    files = list(filter(None, map(names.parse, stored)))
+    found = {key.cluster for key, file in files if not isinstance(file, Note) and stored[file.name].size > 0}
     if found or not files:
         return found
     noted = [each for each in Archive(bucket).catalog().histories.values() if each.stored_ms]

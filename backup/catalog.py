@@ -316,7 +316,7 @@ class History:
             return not is_known or any(name.rpartition("/")[2] in self.pieces_of(copy) for copy in self.manifests)
         if isinstance(file, LogFile):
             return not any(first.index < file.first and file.last.index <= last.index for first, last in self.spans)
-        return True
+        return not (isinstance(file, Note) and file.kind in ("seen", "wanted", "damaged", "probe"))
 
     def notes(self, kind: str) -> list[Note]:
         return [note for note in self._notes if note.kind == kind]

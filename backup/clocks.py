@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
 from backup.names import Measurement, Point
+from protocol.clocks import ClockError
 from protocol.entries import STEP_MS_MAX
 
 
@@ -68,10 +69,20 @@ def wrong_clocks(measured: list[Measurement]) -> list[WrongClock]:
     return [WrongClock(each.since, last_of(each), each.ahead_ms, each.until_ms) for each in wrong]
 
 
+def errors_of(measured: list[Measurement]) -> list[ClockError]:
+    """Return them for a store. As without a backup, that answers the times from before the generation."""
+    return [
+        ClockError(each.after.revision, each.last.revision if each.last else 0, each.ahead_ms or 0, each.until_ms)
+        for each in wrong_clocks(measured)
+        if each.ahead_ms or each.after.revision
+    ]
+
+
 def without_note(history: History) -> list[Measurement]:
     """Return a measurement for each error that the generation names, and whose own note is gone."""
     known, points, found = wrong_clocks(measurements(history)), history.points, []
-    for after, ended, ahead_ms, until_ms in history.about.clock_errors if history.about and history.spans else ():
+    errors = history.about.clock_errors if history.about and history.spans else ()
+    for after, ended, ahead_ms, until_ms, _ in [each for each in errors if not each.from_ms]:
         last = min(ended or points[-1].revision, points[-1].revision)
         is_known = any(each.after.revision <= after and last <= (each.last or points[-1]).revision for each in known)
         is_known |= any(

@@ -24,17 +24,18 @@ from actors.supervisor.data_dir import INCARNATION_EPOCH_S
 from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
-from backup.clocks import clock_error_text, clock_warning
+from backup.clocks import clock_error_text, clock_warning, errors_of, measurements, unmeasured, without_note
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
+from protocol.clocks import ended, pack_errors, unpack_errors
 from protocol.entries import LOG_START, LogPosition
 from protocol.errors import ConfigError
 from protocol.timeline import timeline_text
 from protocol.types import Index
-from protocol.versions import NEWEST, require_readable
-from storage.mvcc.records import LEASE, LEASE_END, REVISION_MARGIN, REVISIONS_PER_S, USER, USER_END
+from protocol.versions import NEWEST, V0_4, require_readable
+from storage.mvcc.records import CLOCK_ERRORS_KEY, LEASE, LEASE_END, REVISION_MARGIN, REVISIONS_PER_S, USER, USER_END
 from storage.mvcc.store import MvccStore
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
@@ -207,6 +208,11 @@ class Source:
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
             if bump != 0 and revision >= BEGIN_MAX:
                 raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")
+            if bump == 0 and store.version >= V0_4:  # the log has an error of the clock only after its revisions
+                known = errors_of(measurements(self._history) + unmeasured(self._history) + without_note(self._history))
+                kept = [each for each in known if each.after < store.revision] + unpack_errors(store.clock_errors)
+                errors = [each._replace(last=min(each.last, store.revision)) for each in ended(kept, store.revision)]
+                store.engine.write([(CLOCK_ERRORS_KEY, pack_errors(errors))])
             state = begin_new_cluster(store, term, None if bump == 0 else revision, now_ms)
             users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
@@ -252,13 +258,13 @@ class Source:
 def _with_alarm(error: ArchiveError, archive: Archive, generation: Generation) -> ArchiveError:
     """Leave the note that asks the cluster for a new copy; return the error with what follows.
 
-    The same damaged files ask only once if the end is restorable, because such copies are not thinned out.
+    The same failure asks only once if the end is restorable, because such copies are not thinned out.
     """
     try:
         catalog = archive.catalog(generation.cluster)
         history, number = catalog.histories.get(generation), time.time_ns()
         if history and history.damaged and history.spans and history.spans[-1].last.index == history.end.index:
-            number = crc32(" ".join(sorted(history.damaged)).encode())
+            number = crc32(" ".join([str(error), *sorted(history.damaged)]).encode())
             if history.about and number in history.about.served:
                 return ArchiveError(f"{error}. The cluster has made a new copy since")
         heirs = [

@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from protocol.durations import duration_s
 
-RECIPIENTS_MAX: Final = 50
+RECIPIENTS_MAX: Final = 200
 _TIME_S_MAX: Final = 10**12
 
 

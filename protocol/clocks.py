@@ -4,6 +4,7 @@ It is in the log, as the command `CLOCK_CHECK`, so that every member answers a t
 """
 
 from collections.abc import Iterable
+from itertools import starmap
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -11,7 +12,7 @@ from protocol.errors import Corruption
 
 CLOCK_CHECK_FORMAT_VERSION: Final = 1
 CLOCK_ERRORS_MAX: Final = 100
-_ERROR: Final = Struct(">qqqq")
+_ERROR: Final = Struct(">qqqqq")
 _HEAD: Final = Struct(">Bqq")
 
 
@@ -25,6 +26,8 @@ class ClockError(NamedTuple):
     """0 if that was not measured."""
     until_ms: int = 0
     """They were all made before this time; 0 if that is unknown."""
+    from_ms: int = 0
+    """Unless it is 0, this is a gap instead: a rollback of the disks has lost the writes from then to `until_ms`."""
 
 
 class ClockCheck(NamedTuple):
@@ -49,7 +52,7 @@ class ClockCheck(NamedTuple):
 
 def pack_errors(errors: Iterable[ClockError]) -> bytes:
     """Return up to `CLOCK_ERRORS_MAX`. The oldest of more become one whose size is unknown, so none is forgotten."""
-    ordered = sorted(set(errors), key=lambda each: (not each.last, each.last, each))
+    ordered = sorted(set(errors), key=lambda each: (not each.last, each.from_ms, each.last, each))
     if len(ordered) > CLOCK_ERRORS_MAX:
         oldest = ordered[: 1 - CLOCK_ERRORS_MAX]
         ordered[: len(oldest)] = [ClockError(min(each.after for each in oldest), oldest[-1].last, 0)]
@@ -66,4 +69,4 @@ def lasts(packed: bytes) -> bool:
 
 
 def unpack_errors(packed: bytes) -> list[ClockError]:
-    return [ClockError(after, last, ahead, until) for after, last, ahead, until in _ERROR.iter_unpack(packed)]
+    return list(starmap(ClockError, _ERROR.iter_unpack(packed)))

@@ -297,6 +297,7 @@ class BackupActor:
         yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
+        yield from self._clock.find_gaps(catalog, self._about.lineage, self._generation, self._read)
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
         self._clock.start(self._history(catalog), self._end, lambda: self._is_held)
@@ -498,11 +499,10 @@ class BackupActor:
         is_own = history.about is None or not history.about.lineage or self._about.follows(history.about)
         is_own &= bool(read.generation) and not history.is_forked and not self._has_met_clone
         for end in dict.fromkeys((history.end, history.named_end)):
-            if is_own and (yield from self._read(end)).is_foreign:
-                is_own = False
-                yield from self._clock.on_parted(history.points, self._read)
-        # An only voter at another address can be the clone of a whole disk, and needs nobody's vote.
-        is_own &= not (read.is_elsewhere and history.about and history.about.peer_urls != read.peer_urls)
+            is_own = is_own and not (yield from self._read(end)).is_foreign
+        if not self._config.restore_at_start:  # which has beats against a clone, and would not start beside a branch
+            has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
+            is_own &= not (has_moved or read.is_copy)
         for log in history.covered():  # a clone's file that the next tidying would delete
             if is_own and (yield from self._read(log.last)).is_foreign:
                 is_intact = call(partial(self._archive.has_intact, [log.name]))

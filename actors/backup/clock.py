@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
-from backup.catalog import NOWHERE, History
-from backup.clocks import measurements, unmeasured, wrong_clocks
+from backup.catalog import NOWHERE, Catalog, History
+from backup.clocks import errors_of, measurements, unmeasured
 from backup.entries import last_write
 from backup.names import Generation, LogFile, Measurement, Point
 from backup.witnesses import is_needed
@@ -23,6 +23,7 @@ from protocol.clocks import ClockCheck, ClockError, ended, pack_errors, unpack_e
 from protocol.entries import STEP_MS_MAX, Entry, has_jumped_time, time_of
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead, RecordClocks
+from protocol.timeline import Lineage
 from protocol.types import ClusterId
 from storage.mvcc.stamps import JUMP_MS
 
@@ -35,6 +36,7 @@ OFFSET_NOISE_MS: Final = 500
 """The readings of the members' time before and after a probe must agree so well."""
 POLL_MS: Final = 50
 CONFIRMING_MS: Final = 10_000
+LOOKS_PER_INTERVAL: Final = 10
 
 
 class _Upload(NamedTuple):
@@ -66,7 +68,7 @@ class Clock:
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
         """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
-        self._parted: Point | None = None
+        self._gaps: list[ClockError] = []
         self._inherited: tuple[int, Point] | None = None
         """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
@@ -78,6 +80,8 @@ class Clock:
         self._noted_ms: int | None = None
         self._vouched_ms: int | None = None
         """The offset at the last probe."""
+        self._looks_ahead = False
+        """An upload since then has shown the clock ahead, so the next probe comes sooner."""
 
     @property
     def ahead_s(self) -> float | None:
@@ -112,34 +116,34 @@ class Clock:
         needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
         self._missing = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
 
-    def on_parted(self, points: Sequence[Point], read: Callable[[Point], Task[LogRead]]) -> Task[None]:
-        """Find the last of a generation's `points` that the log has, as after a rollback. No later time is sure."""
-        shared, foreign = -1, len(points)
-        while foreign - shared > 1:
-            middle = (shared + foreign) // 2
-            shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
-        last = points[shared] if shared >= 0 else NOWHERE
-        self._parted = last._replace(revision=max(last.revision - 1, 1))  # also if nothing was written since
+    def find_gaps(
+        self, catalog: Catalog, lineage: Lineage, own: Generation, read: Callable[[Point], Task[LogRead]]
+    ) -> Task[None]:
+        """Have the times refused for which an earlier generation of this timeline has other entries: a rollback."""
+        for history in [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]:
+            if history.generation.began_ms >= own.began_ms or not (now := (yield from read(history.end))).is_foreign:
+                continue
+            points, shared, foreign = history.points, -1, len(history.points) - 1
+            while foreign - shared > 1:
+                middle = (shared + foreign) // 2
+                is_foreign = (yield from read(points[middle])).is_foreign
+                shared, foreign = (shared, middle) if is_foreign else (middle, foreign)
+            from_ms = max(history.latest_ms(points[shared]) if shared >= 0 else 0, 1)
+            if not any(0 < each.from_ms <= from_ms < each.until_ms for each in unpack_errors(now.clock_errors)):
+                self._gaps.append(ClockError(0, 1, 0, min(own.began_ms, now.unix_ms or own.began_ms), from_ms))
 
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
         self._generation, self._since, self._unnoted = history.generation, since, unmeasured(history)
         if since.revision > 1 and all(each.ahead_ms is None for each in measurements(history)):
             self._unnoted = [Measurement(NOWHERE, since, None)]
-        if self._parted is not None:
-            self._unnoted.append(Measurement(self._parted, since, None))
         self._learn(*measurements(history))
         self._tasks.add("record", self._keep_recording(), self._tasks.now)
         self._tasks.add("clock", self._keep_measuring(is_held), self._tasks.now)
 
     def _learn(self, *measured: Measurement) -> None:
-        """As without a backup, the history answers the times from before the generation."""
         self._measured += measured
-        wrong = [each for each in wrong_clocks(self._measured) if each.ahead_ms or each.after.revision]
-        self._errors = [
-            ClockError(each.after.revision, each.last.revision if each.last else 0, each.ahead_ms or 0, each.until_ms)
-            for each in wrong
-        ]
+        self._errors = errors_of(self._measured)
         self._merge()
 
     def _merge(self) -> None:
@@ -148,7 +152,7 @@ class Clock:
         own = {each._replace(last=0) for each in errors}
         others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
         self._wanted = pack_errors(
-            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors]
+            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors, *self._gaps]
         )
 
     def _keep_recording(self) -> Task[None]:
@@ -193,6 +197,7 @@ class Clock:
                 yield from self._note(Measurement(since, file.last, ahead_ms))
             elif stored_ms and is_quick and not self._differs(ahead_ms):
                 self._since = max(self._since, file.last)
+            self._looks_ahead |= bool(stored_ms) and is_quick and (self._noted_ms or 0) <= STEP_MS_MAX < ahead_ms
             del self._uploads[0]
 
     @property
@@ -213,7 +218,11 @@ class Clock:
             is_measured = False
             with suppress(NodeError):  # the uploads report a bucket that fails
                 is_measured = yield from self._measure(self._offset_ms)
-            yield self._interval_ms if is_measured else pause_ms
+            self._looks_ahead = False
+            for _ in range(LOOKS_PER_INTERVAL if is_measured else 1):
+                yield self._interval_ms // LOOKS_PER_INTERVAL if is_measured else pause_ms
+                if self._looks_ahead or (self._offset_ms is not None and self._needs_probe):
+                    break
             pause_ms = self._retry_ms if is_measured else min(2 * pause_ms, self._interval_ms // 10 + self._retry_ms)
 
     def _measure(self, offset_ms: int) -> Task[bool]:

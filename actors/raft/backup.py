@@ -46,7 +46,6 @@ from raft import membership
 from raft.configuration import Configuration
 from raft.core import Raft
 from raft.log import Log as RaftLog
-from raft.recovery import moved_urls
 
 POINT_DISTANCE_BYTES: Final = 4 << 20
 """Entries between two points that are remembered. A file of the backup ends at a point."""
@@ -102,6 +101,7 @@ class BackupFeed:
         """The last term that it has led began at cluster version 0.3."""
         self._inherited = 0
         """Up to this index, the files of the term that the last actor has archived can be its own."""
+        self._first_generation: int | None = None
         self._spawned = 0
         self._spawned_at = self._spawn_at = self._remind_at = Millis(0)
         self._pause_ms = 0
@@ -297,13 +297,17 @@ class BackupFeed:
         core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after
         committed = membership.committed_configuration(core)
         urls = listed = committed.voter_urls()
-        if committed.voters == (core.member,) and listed:
-            urls = (moved_urls(committed.members[core.member], self._actor.identity.peer_urls),)
+        identity, is_alone = self._actor.identity, committed.voters == (core.member,)
+        if is_alone and identity.peer_urls and set(identity.peer_urls).isdisjoint(listed[0]):
+            urls = (identity.peer_urls,)
+        if self._first_generation is None:
+            self._first_generation = committed.generation
         read = LogRead(
             lineage=committed.timelines,
             voters=committed.voters if committed.version >= V0_4 else (),
             peer_urls=urls,
             is_elsewhere=urls != listed,
+            is_copy=is_alone and identity.memory.is_copy and committed.generation == self._first_generation,
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,

@@ -42,7 +42,8 @@ class LogRead(LocalMessage):
     point. `generation`, `lineage`, `voters` and their `peer_urls` are those of the committed configuration, and
     `unix_ms` is the members' time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that
     the store has skipped. `is_finishing`: the node stops. `hold`: as `Fence.hold`. `is_elsewhere`: this is the only
-    voter, and runs at another address than its member's, which `peer_urls` then has.
+    voter, and runs at another address than its member's, which `peer_urls` then has. `is_copy`: it is the only
+    voter, and has started in a copy of the directory that has written `generation`. Either can be a drill.
     """
 
     entries: tuple[Entry, ...] = ()
@@ -60,6 +61,7 @@ class LogRead(LocalMessage):
     skipped: int = 0
     is_finishing: bool = False
     is_elsewhere: bool = False
+    is_copy: bool = False
     has_leader: bool = True
     hold: int = 0
     headroom_bytes: int = 0

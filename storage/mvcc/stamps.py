@@ -375,7 +375,9 @@ def has_open_gap(engine: Engine) -> bool:
 
 
 def is_in_gap(engine: Engine, revision: int, unix_ms: int) -> bool:
-    """Return whether a restore or a recovery can have lost writes that followed `revision` by this time."""
+    """Return whether a restore, a recovery or a rollback can have lost writes that followed `revision` by this time."""
+    if any(0 < each.from_ms < unix_ms < each.until_ms for each in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b"")):
+        return True
     gap = _doubt_from(engine, revision)
     if gap is None or gap.first != revision + 1 or not gap.after_ms < unix_ms < gap.until_ms:
         return False
@@ -452,7 +454,7 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
 
 def contradictions(engine: Engine, state: StoreState, unix_ms: int, found: int) -> Iterator[ClockError]:
     """Yield each error by which the time can mean other revisions than `found`, with the first and last of them."""
-    for error in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b""):
+    for error in [each for each in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b"") if not each.from_ms]:
         first, last = max(error.after, 1), min(error.last or state.revision, state.revision)
         if 0 < error.until_ms <= unix_ms:  # they were all made by then, whatever their times say
             first, last = found, state.revision if found < last else found

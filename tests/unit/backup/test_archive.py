@@ -20,7 +20,7 @@ from backup import plans
 from backup.archive import Archive, FileDamaged
 from backup.bucket import BucketFailed, BucketFull, check_url, open_bucket
 from backup.catalog import ArchiveError, History, Target
-from backup.names import Generation, Point
+from backup.names import Generation, Point, sealed
 from backup.reading import check_clock
 from backup.replay import Replay, begin_new_cluster, finish, store_hash_slices
 from config.cluster import StorageConfig
@@ -635,8 +635,9 @@ def test_mistakes_get_one_line_without_secrets(tmp_path: Path) -> None:
         assert "secret" not in str(refused.value)
     world = World()
     world.bucket[f"v2/{1:016x}/x"] = b""
-    world.archive.catalog().choose(Target())
     world.bucket[f"v2/{1:016x}/x-2-00000000.json"] = b"{}"
+    world.archive.catalog().choose(Target())
+    world.bucket[sealed(f"v2/{1:016x}/x", b"{}", ".json")] = b"{}"
     with pytest.raises(ArchiveError, match="newer release"):
         world.archive.catalog().choose(Target())
     assert world.archive.catalog().choose(Target(), START_MS).end == world.point

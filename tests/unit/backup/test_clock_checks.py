@@ -195,22 +195,39 @@ def test_clock_that_creeps_out_of_the_tolerance_is_noted() -> None:
     assert round(node.actor._clock.ahead_s) == -3
 
 
+def test_clock_that_gains_is_noted_within_seconds() -> None:
+    node = Node()
+    node.boot(0)
+    for _ in range(8):
+        node.pause(-400)
+        node.run(5)
+    assert node.actor._clock.ahead_s
+
+
 @pytest.mark.parametrize("writes", [False, True])
-def test_no_time_is_answered_from_the_last_common_file_to_the_start_after_a_rollback(*, writes: bool) -> None:
+@pytest.mark.parametrize("has_common_file", [False, True])
+def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_common_file: bool) -> None:
     node = Node()
     node.boot(0)
     revisions = node.run(30)
-    lost = node.world.history().points[-1]._replace(index=999, revision=999)
-    points = [*node.world.history().points, lost]
+    earlier = node.world.history()
+    earlier.end = earlier.end._replace(index=999, revision=999)
+    earlier.points.append(earlier.end)
 
     def read(point: Point) -> Iterator[object]:
         yield from ()
-        return Mock(is_foreign=point == lost)
+        is_foreign = point == earlier.end or not has_common_file
+        return Mock(is_foreign=is_foreign, unix_ms=node.true_ms, clock_errors=node.world.store.clock_errors)
 
-    node.boot(0)
-    list(node.actor._clock.on_parted(points, read))
-    later = node.run(20, writes=writes)
-    assert [node.in_history(each) for each in (revisions[1], revisions[-1], *later)] == [revisions[1], None, *later]
+    later = []
+    for _ in range(2):
+        node.boot(0)
+        catalog, own = Mock(of_timeline=lambda _id: [earlier]), GENERATION._replace(began_ms=10**14)
+        list(node.actor._clock.find_gaps(catalog, (Mock(),), own, read))
+        later += node.run(20, writes=writes)
+    assert len(unpack_errors(node.world.store.clock_errors)) == 1
+    answers = [node.in_history(each) for each in (revisions[1], revisions[-1], *later)]
+    assert answers == [revisions[1] if has_common_file else None, None, *later]
 
 
 def test_member_without_a_backup_ends_the_errors_that_last() -> None:
@@ -442,7 +459,8 @@ def test_time_is_exact_or_refused_after_any_accidents(seed: int) -> None:
 
 @given(
     st.lists(
-        st.builds(ClockError, st.integers(0, 99), st.integers(1, 200), st.integers(-9, 9), st.just(0)), max_size=300
+        st.builds(ClockError, st.integers(0, 99), st.integers(1, 200), st.integers(-9, 9), st.just(0), st.just(0)),
+        max_size=300,
     )
 )
 def test_many_errors_are_merged_once_and_none_is_forgotten(errors: list[ClockError]) -> None:
@@ -453,7 +471,7 @@ def test_many_errors_are_merged_once_and_none_is_forgotten(errors: list[ClockErr
     assert all(each in kept or (kept[0].after <= each.after and each.last <= kept[0].last) for each in errors)
 
 
-@pytest.mark.parametrize("body", [b"", b"\x02" + bytes(16), ClockCheck(b"x").pack(), ClockCheck(bytes(3232)).pack()])
+@pytest.mark.parametrize("body", [b"", b"\x02" + bytes(16), ClockCheck(b"x").pack(), ClockCheck(bytes(4040)).pack()])
 def test_malformed_check_is_refused(body: bytes) -> None:
     with pytest.raises(Corruption):
         ClockCheck.unpack(body)
