@@ -85,9 +85,7 @@ def without_note(history: History) -> list[Measurement]:
     for after, ended, ahead_ms, until_ms, _ in [each for each in errors if not each.from_ms]:
         last = min(ended or points[-1].revision, points[-1].revision)
         is_known = any(each.after.revision <= after and last <= (each.last or points[-1]).revision for each in known)
-        is_known |= any(
-            (each.after.revision, each.ahead_ms) == (after, ahead_ms) for each in known
-        )  # it has ended since
+        is_known |= (after, ahead_ms) in [(each.after.revision, each.ahead_ms) for each in known]  # it can have ended
         if not is_known and history.spans[0].first.revision < last and after <= last:
             since = max([at for at in points if at.revision <= after], default=NOWHERE)
             found.append(Measurement(since, min(at for at in points if at.revision >= last), None, until_ms))

@@ -518,8 +518,9 @@ class ApplierActor:
 
     def _is_witness(self, source: MemberId) -> bool:
         store = self.store
-        is_own = store is not None and not (store.is_copy and store.origin == source)
-        return store is not None and store.version >= V0_4 and store.revision > 1 and is_own
+        if store is None or (store.is_copy and store.origin == source):
+            return False
+        return store.version >= V0_4 and store.revision > 1
 
     def _is_unshared(self, stage: str) -> bool:
         """Whether the store has writes that the snapshot lacks, because that is of older copies with a quorum."""

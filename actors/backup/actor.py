@@ -14,7 +14,7 @@ from functools import cache, partial
 from typing import Final
 
 from actors.backup.beats import PAUSE_MS, Beats
-from actors.backup.clock import Clock
+from actors.backup.clock import Clock, find_gaps
 from actors.backup.pace import Pace
 from actors.backup.space import Space
 from actors.backup.tasks import Task, Tasks, call, step_by_step
@@ -297,7 +297,8 @@ class BackupActor:
         yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        yield from self._clock.find_gaps(catalog, self._about.lineage, self._generation, self._read)
+        gaps = yield from find_gaps(catalog, self._about.lineage, self._generation, self._read)
+        self._clock.gaps = gaps if self._stop_at is None else []  # to a deposed leader, all that is cut is foreign
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
         self._clock.start(self._history(catalog), self._end, lambda: self._is_held)

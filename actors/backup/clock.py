@@ -47,6 +47,24 @@ class _Upload(NamedTuple):
     unknown: Measurement | None
 
 
+def find_gaps(
+    catalog: Catalog, lineage: Lineage, own: Generation, read: Callable[[Point], Task[LogRead]]
+) -> Task[list[ClockError]]:
+    """Return the times for which an earlier generation of this timeline has other entries, if they are new."""
+    gaps = []
+    for history in [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]:
+        if history.generation.began_ms >= own.began_ms or not (now := (yield from read(history.end))).is_foreign:
+            continue
+        points, shared, foreign = history.points, -1, len(history.points) - 1
+        while foreign - shared > 1:
+            middle = (shared + foreign) // 2
+            shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
+        from_ms = max(history.latest_ms(points[shared]) if shared >= 0 else 0, 1)
+        if not any(0 < each.from_ms <= from_ms < each.until_ms for each in unpack_errors(now.clock_errors)):
+            gaps.append(ClockError(0, 1, 0, min(own.began_ms, now.unix_ms or own.began_ms), from_ms))
+    return gaps
+
+
 class Clock:
     """What one backup actor knows of its clock."""
 
@@ -68,7 +86,8 @@ class Clock:
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
         """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
-        self._gaps: list[ClockError] = []
+        self.gaps: list[ClockError] = []
+        """Those of `find_gaps`, which the store is to have too."""
         self._inherited: tuple[int, Point] | None = None
         """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
@@ -116,22 +135,6 @@ class Clock:
         needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
         self._missing = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
 
-    def find_gaps(
-        self, catalog: Catalog, lineage: Lineage, own: Generation, read: Callable[[Point], Task[LogRead]]
-    ) -> Task[None]:
-        """Have the times refused for which an earlier generation of this timeline has other entries: a rollback."""
-        for history in [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]:
-            if history.generation.began_ms >= own.began_ms or not (now := (yield from read(history.end))).is_foreign:
-                continue
-            points, shared, foreign = history.points, -1, len(history.points) - 1
-            while foreign - shared > 1:
-                middle = (shared + foreign) // 2
-                is_foreign = (yield from read(points[middle])).is_foreign
-                shared, foreign = (shared, middle) if is_foreign else (middle, foreign)
-            from_ms = max(history.latest_ms(points[shared]) if shared >= 0 else 0, 1)
-            if not any(0 < each.from_ms <= from_ms < each.until_ms for each in unpack_errors(now.clock_errors)):
-                self._gaps.append(ClockError(0, 1, 0, min(own.began_ms, now.unix_ms or own.began_ms), from_ms))
-
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
         self._generation, self._since, self._unnoted = history.generation, since, unmeasured(history)
@@ -152,14 +155,14 @@ class Clock:
         own = {each._replace(last=0) for each in errors}
         others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
         self._wanted = pack_errors(
-            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors, *self._gaps]
+            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors, *self.gaps]
         )
 
     def _keep_recording(self) -> Task[None]:
         """Repeat a confirmation while the doubt lasts, because only the entries after it can end that."""
         while True:
             is_confirming = self._last.is_doubtful and self._tasks.now < self._confirms_until
-            if is_confirming or self._wanted != self._recorded:
+            if self._reads and (is_confirming or self._wanted != self._recorded):  # it replaces all that the store has
                 check = ClockCheck(self._wanted, *self._confirmed * is_confirming)
                 self._tasks.tell_raft(RecordClocks(check=check.pack()))
             if self._missing:

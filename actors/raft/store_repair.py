@@ -129,14 +129,13 @@ class StoreRepair:
         status, damage = self._actor.metrics.status, self.damage
         status.damage = None
         if damage is not None:
+            is_postponed = damage.is_usable and core.now < self._postponed_until
             status.damage = DamagedStore(
                 cause=damage.cause.value,
                 reason=damage.reason,
                 usable=damage.is_usable,
                 repairs=core.wants_store,
-                waits_for=POSTPONED
-                if damage.is_usable and core.now < self._postponed_until
-                else _waits_for(damage, core),
+                waits_for=POSTPONED if is_postponed else _waits_for(damage, core),
                 copy_failure=self._copy_failure,
                 acknowledges=not core.follower.apply_lags(),
             )

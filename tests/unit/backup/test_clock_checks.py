@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import given
@@ -15,7 +15,9 @@ from test_archive import HOUR_MS, World
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
 from actors.applier.reports import AppliedReports
+from actors.backup import actor as backup_actor
 from actors.backup.actor import BackupActor
+from actors.backup.clock import find_gaps
 from actors.raft.probes import SETTLE_MS
 from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground, Send
@@ -25,6 +27,7 @@ from backup.catalog import NOWHERE, ArchiveError, Target
 from backup.clocks import measurements
 from backup.names import Measurement, Point
 from backup.reading import check_clock
+from backup.replay import finish
 from config.backup import BackupConfig
 from config.cluster import RaftConfig
 from protocol.clocks import CLOCK_ERRORS_MAX, ClockCheck, ClockError, pack_errors, unpack_errors
@@ -214,18 +217,24 @@ def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_commo
     earlier.end = earlier.end._replace(index=999, revision=999)
     earlier.points.append(earlier.end)
 
-    def read(point: Point) -> Iterator[object]:
+    node._answer(RecordClocks(check=ClockCheck(pack_errors([ClockError(0, 1, 5000)])).pack()))
+
+    def returning(result: object) -> Iterator[object]:
         yield from ()
+        return result
+
+    def read(point: Point) -> Iterator[object]:
         is_foreign = point == earlier.end or not has_common_file
-        return Mock(is_foreign=is_foreign, unix_ms=node.true_ms, clock_errors=node.world.store.clock_errors)
+        return returning(Mock(is_foreign=is_foreign, unix_ms=node.true_ms, clock_errors=node.world.store.clock_errors))
 
     later = []
     for _ in range(2):
         node.boot(0)
         catalog, own = Mock(of_timeline=lambda _id: [earlier]), GENERATION._replace(began_ms=10**14)
-        list(node.actor._clock.find_gaps(catalog, (Mock(),), own, read))
-        later += node.run(20, writes=writes)
-    assert len(unpack_errors(node.world.store.clock_errors)) == 1
+        gaps = finish(find_gaps(catalog, (Mock(),), own, read))
+        with patch.object(backup_actor, "find_gaps", lambda *_, found=gaps: returning(found)):
+            later += node.run(20, writes=writes)
+    assert len(unpack_errors(node.world.store.clock_errors)) == 2, "an earlier error stays"
     answers = [node.in_history(each) for each in (revisions[1], revisions[-1], *later)]
     assert answers == [revisions[1] if has_common_file else None, None, *later]
 
