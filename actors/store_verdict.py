@@ -44,8 +44,8 @@ class StoreEvidence(NamedTuple):
     """A learner has not, and it can be the witness that decides."""
     have_voters_agreed: bool = False
     """They have one hash, so only learners object."""
-    stalls_quorum: bool = False
-    """The last copy has taken longer than its entries could wait, and the other voters are no quorum."""
+    is_postponed: bool = False
+    """A copy has just failed, or has taken longer than the entries could wait."""
 
 
 class StoreVerdict(Enum):
@@ -64,7 +64,7 @@ class StoreVerdict(Enum):
 def judge_store(evidence: StoreEvidence) -> StoreVerdict:
     can_replace = evidence.may_repair and evidence.has_source
     if evidence.fault in (StoreFault.UNREADABLE, StoreFault.UNUSABLE):
-        if can_replace and not (evidence.stalls_quorum and evidence.fault is StoreFault.UNREADABLE):
+        if can_replace and not (evidence.is_postponed and evidence.fault is StoreFault.UNREADABLE):
             return StoreVerdict.REPLACE
         is_needed = evidence.has_source and not evidence.is_starting
         return StoreVerdict.KEEP if evidence.fault is StoreFault.UNREADABLE or is_needed else StoreVerdict.STOP

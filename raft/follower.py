@@ -145,10 +145,6 @@ class Follower:
         self._last_commit = (Term(0), Index(0))
         """The term and commit index of the last heartbeat that was answered."""
         self._appended_term = Term(0)
-        self.dropped_at: Millis | None = None
-        """When it has last dropped entries because it `apply_lags`."""
-        self.stalled_since, self._dropped_commit = Millis(0), Index(0)
-        """Since when the leader had then sent entries that it could not commit."""
         self._unheard = (Term(0), Millis(0))
         """The term of a leader that has not shown that it hears this member, and the time of its first heartbeat."""
 
@@ -186,9 +182,6 @@ class Follower:
             state.send(sender, reply)
             return
         if message.entries and message.entries[-1].index > log.last.index and self.apply_lags():
-            if message.commit != self._dropped_commit or message.commit >= message.entries[-1].index:
-                self._dropped_commit, self.stalled_since = message.commit, state.now
-            self.dropped_at = state.now
             return
         self._append_new_entries(message)
         matched = Index(previous.index + len(message.entries))

@@ -197,7 +197,7 @@ class RaftActor(ActorEffects):
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits, self.backup.highest_ms)
         self.removal = OwnRemoval(self, self.timelines.on_replaced, lambda member: self.is_connected(member))
         self.repairs = Repairs(self, self.timelines.is_contested)
-        self.store_repair = StoreRepair(self, self.repairs, self.probes.hears)
+        self.store_repair = StoreRepair(self, self.repairs)
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
         self.fence: Fence | None = None
         self.health = NodeHealth(self, self.store_repair)

@@ -4,11 +4,10 @@ The member asks the leader for a snapshot with each reply to a heartbeat. A lead
 copies of its damage, so it hands the leadership to a voter with a whole store.
 
 Invariant: the new store is not older than the old one, which clients have seen. So a store that is still in use gets no
-more entries once the leader has begun to offer snapshots. Those wait in memory, so the copy is given up if the quorum
-waits for a member that takes no more.
+more entries once the leader has begun to offer snapshots. Those wait in memory, so the copy is given up at their limit:
+a member that takes no more would be missing from the quorum.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 from actors.raft.effects import ActorEffects
@@ -19,29 +18,31 @@ from protocol.damage import StoreDamage
 from protocol.documents.status import DamagedStore
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import SnapshotInstalled, SnapshotReceiveFailed
-from protocol.types import NO_MEMBER, MemberId, Millis, Term
+from protocol.types import NO_MEMBER, Millis, Term
 from raft.core import Raft
-from raft.recovery import is_quorum
 
 PAUSE_ELECTION_TIMEOUTS: Final = 30
 """How long a store in use waits for the next offer, at first. It doubles, because a large one takes long to offer."""
 RETRY_ELECTION_TIMEOUTS: Final = 2
 """Time between the first two transfers of the leadership. It doubles, because the target may be damaged too."""
-OUTRUN: Final = "the writes during it have reached their memory limit, and the quorum needs this member"
-POSTPONED: Final = "its next attempt, which needs a quorum without it, or fewer writes"
+OUTRUN: Final = (
+    "the writes during it have reached their memory limit. If they never get fewer, and the others have a quorum, "
+    "restart the member without its folder `store`"
+)
+POSTPONED: Final = "its next attempt"
 
 
 class StoreRepair:
     """The damage of this member's store, from the applier's report to the installation of a snapshot."""
 
-    def __init__(self, actor: ActorEffects, repairs: Repairs, hears: Callable[[MemberId, Millis], bool]) -> None:
+    def __init__(self, actor: ActorEffects, repairs: Repairs) -> None:
         self.damage: StoreDamage | None = None
         self._actor = actor
-        self._repairs, self._hears = repairs, hears
+        self._repairs = repairs
         self._paused_for = NO_MEMBER
         """The leader for whose snapshot a usable store gets no entries."""
         self._resume_at = self._postponed_until = Millis(0)
-        self._pauses = self._transfers = 0
+        self._pauses = self._transfers = self._failures = 0
         self._led_term = Term(0)
         self._transfer_at = Millis(0)
         self._copy_failure = ""
@@ -57,20 +58,12 @@ class StoreRepair:
     def _judge(self, damage: StoreDamage, core: Raft, *, is_starting: bool = False) -> StoreVerdict:
         fault = StoreFault.UNREADABLE if damage.is_usable else StoreFault.UNUSABLE
         evidence = StoreEvidence(fault, damage.may_repair, _has_other_voters(core), is_starting)
-        verdict = judge_store(evidence._replace(stalls_quorum=core.now < self._postponed_until))
+        verdict = judge_store(evidence._replace(is_postponed=core.now < self._postponed_until))
         core.wants_store = verdict is StoreVerdict.REPLACE
         if verdict is StoreVerdict.STOP:
             reason = f"{damage.reason}. Its repair would need {_waits_for(damage, core)}; see docs/repair.md"
             self._actor.halt(Halt(reason, failed=True, fatal=True))
         return verdict
-
-    def _stalls_quorum(self, core: Raft) -> bool:
-        """Whether it refuses entries that the leader still has, and the others do not answer, or commit nothing."""
-        follower, timeout_ms = core.follower, core.config.election_timeout_ms
-        if follower.dropped_at is None or core.now - follower.dropped_at > timeout_ms:
-            return False
-        others = [each for each in core.configuration.all_voters() if self._hears(each, core.now)]
-        return follower.dropped_at - follower.stalled_since >= timeout_ms or not is_quorum(core.configuration, others)
 
     def _wait_ms(self, core: Raft) -> int:
         return PAUSE_ELECTION_TIMEOUTS * core.config.election_timeout_ms << min(self._pauses, 8)
@@ -79,10 +72,10 @@ class StoreRepair:
         """Follow changes of the members, end a pause that has been in vain, and hand over the leadership."""
         if self.damage is None:
             return
-        if self._paused_for != NO_MEMBER and self._stalls_quorum(core):
+        if self._paused_for != NO_MEMBER and core.follower.apply_lags():
             self._pauses += 1
             self._postponed_until, self._copy_failure = Millis(core.now + self._wait_ms(core)), OUTRUN
-            self._actor.emit(Log("warning", "repair_waits", {"waits_for": POSTPONED}))
+            self._actor.emit(Log("warning", "repair_waits", {"waits_for": POSTPONED, "reason": OUTRUN}))
             if is_receiving:
                 self._actor.emit(Send("snapshot_receiver", StopActor()))
             self.resume(core)
@@ -113,15 +106,18 @@ class StoreRepair:
         if self._paused_for != NO_MEMBER:
             core.lacks_store, self._paused_for = False, NO_MEMBER
 
-    def on_receive_failed(self, message: SnapshotReceiveFailed, _core: Raft, _now: Millis) -> None:
+    def on_receive_failed(self, message: SnapshotReceiveFailed, core: Raft, now: Millis) -> None:
+        """Each attempt pauses a store that is in use."""
         if self.damage is not None:
-            self._copy_failure = message.reason
+            wait_ms = core.config.election_timeout_ms << min(self._failures, 8)
+            self._copy_failure, self._failures = message.reason, self._failures + 1
+            self._postponed_until = max(self._postponed_until, Millis(now + wait_ms))
 
     def on_installed(self, message: SnapshotInstalled, core: Raft) -> None:
         core.lacks_store = core.wants_store = False
         core.is_unverified = message.is_copy
         self.damage, self._paused_for, self._pauses, self._transfers = None, NO_MEMBER, 0, 0
-        self._copy_failure, self._postponed_until = "", Millis(0)
+        self._copy_failure, self._postponed_until, self._failures = "", Millis(0), 0
         if message.repair is not None:
             self._repairs.on_store_replaced(message.repair)
 

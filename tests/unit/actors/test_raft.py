@@ -826,35 +826,27 @@ def test_member_without_a_store_shows_why_it_gets_none_and_when_it_refuses_entri
         assert (core.log.last != last) == acknowledges
 
 
-@pytest.mark.parametrize(
-    ("third", "gives_up"),
-    [("is silent", True), ("answers only pings", True), ("acknowledges", False), ("has cut", False)],
-)
-def test_copy_of_a_usable_store_is_given_up_if_it_stops_the_quorum(
-    driver: RaftDriver, third: str, gives_up: bool
-) -> None:
-    """After a cut the leader sends no entries, and only the copy helps."""
+@pytest.mark.parametrize("accident", ["", "limit", "no room"])
+def test_usable_store_is_not_paused_at_the_limit_or_right_after_a_failure(driver: RaftDriver, accident: str) -> None:
     driver.follow()
     core = driver.actor.core
     assert core is not None
-    core.config = core.config.model_copy(update={"max_unapplied_bytes": 1})
-    driver.actor.store_repair._hears = lambda member, _now: member == N2 or third not in ("is silent", "has cut")
+    if accident == "limit":
+        core.config = core.config.model_copy(update={"max_unapplied_bytes": 1})
     damage = StoreDamage(Damage.STORE, "a block", is_usable=True, may_repair=True)
     driver.turn(raft_applier.StoreDamageFound(damage=damage))
     driver.turn(offer(core.commit), sender=N2)
     assert core.lacks_store
-    for number in range(1 if third == "has cut" else 4):
-        entry = Entry(core.term, Index(core.log.last.index + 1), EntryKind.NOOP, b"")
-        commit = entry.index + number if third == "acknowledges" or not number else core.commit
-        append = {"previous": core.log.last, "entries": (entry,), "commit": commit, "commit_only": False}
-        driver.turn(peer.AppendEntries(term=core.term, **append), sender=N2)
-        driver.take(driver.actor.wake(driver.now))
-        if not core.lacks_store:
-            break
-        driver.now += core.config.election_timeout_ms // 2
+    entry = Entry(core.term, Index(core.log.last.index + 1), EntryKind.NOOP, b"")
+    append = {"previous": core.log.last, "entries": (entry,), "commit": entry.index, "commit_only": False}
+    driver.turn(peer.AppendEntries(term=core.term, **append), sender=N2)
+    if accident == "no room":
+        ended = lifecycle.HelperEnded(helper="snapshot_receiver", failure="")
+        driver.turn(raft_applier.SnapshotReceiveFailed(reason=accident), ended)
+    driver.take(driver.actor.wake(driver.now))
     driver.turn(offer(core.commit), sender=N2)
-    assert (core.lacks_store, core.wants_store) == (not gives_up, not gives_up)
-    assert bool(driver.sent(lifecycle.StopActor, "snapshot_receiver")) == gives_up
+    assert (core.lacks_store, core.wants_store) == (not accident, not accident)
+    assert bool(driver.sent(lifecycle.StopActor, "snapshot_receiver")) == (accident == "limit")
 
 
 def test_offer_with_an_unreadable_configuration_is_a_fault(driver: RaftDriver) -> None:

@@ -21,7 +21,7 @@ CASES = [
     ("a block is unreadable", BLOCK, "replace"),
     ("the same, with repairs off or at their limit", BLOCK._replace(may_repair=False), "keep"),
     ("the same, at the only voter", BLOCK._replace(has_source=False), "keep"),
-    ("the same, if the quorum needs it and writes have outrun a copy", BLOCK._replace(stalls_quorum=True), "keep"),
+    ("the same, for a while after a copy has failed or was too slow", BLOCK._replace(is_postponed=True), "keep"),
     ("the store cannot be opened, is older than the log, or cannot apply an entry", UNUSABLE, "replace"),
     (
         "the same, with repairs off or at their limit, while the member runs",
