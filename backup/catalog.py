@@ -531,6 +531,18 @@ class History:
         later = self.timelines_after(other)
         return bool(later) and not other.has_run_beside(self) and other.is_within(later)
 
+    def has_moved_from(self, other: History) -> bool:
+        """Return whether it has begun after the end of an earlier generation of its timeline, and found no rollback.
+
+        So has an only voter that was moved, and a drill beside a quiet one. The node can go on, but a restore asks.
+        """
+        if not (self.about and other.about and self.points and self.about.lineage[-1:] == other.about.lineage[-1:]):
+            return False
+        has_gap = any(0 < each.from_ms < other.end.unix_ms < each.until_ms for each in self.about.clock_errors)
+        is_after = other.named_end.index < self.points[0].index and other.named_end.term < self.points[0].term
+        is_after &= bool(other.points) and other.generation.began_ms < self.generation.began_ms
+        return is_after and not has_gap and not other.has_run_beside(self)
+
     def is_within(self, later: Lineage) -> bool:
         """Return whether a line of timelines that branches from it has all entries that it has not ceded."""
         ceded_at = self.about.ceded_at if self.about else 0

@@ -313,7 +313,7 @@ def _successor(catalog: Catalog, directory: Directory, *, has_data: bool = True)
     def is_excused(other: History) -> bool:
         if other.about is None:
             return False
-        if directory.has_all_of_unused(other):
+        if directory.has_all_of_unused(other) or any(each.has_moved_from(other) for each in own):
             return True
         is_drill = any(other.timelines_after(each) and each.has_run_beside(other) for each in own)
         is_stranger = has_data and set(other.about.lineage).isdisjoint(directory.lineage) and not other.about.beats

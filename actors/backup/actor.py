@@ -294,10 +294,10 @@ class BackupActor:
             if self._stop_at is not None:
                 return
             yield self._pace.log_ms
-        yield from self._choose_generation(catalog)
+        former = yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        gaps = yield from find_gaps(catalog, self._about.lineage, self._generation, self._read)
+        gaps = yield from find_gaps(catalog, self._about.lineage, self._generation, former, self._read)
         self._clock.gaps = gaps if self._stop_at is None else []  # to a deposed leader, all that is cut is foreign
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
@@ -491,8 +491,8 @@ class BackupActor:
         """The members' time. This machine's own clock could be wrong, and have files deleted that are to be kept."""
         return self._now + self._clock_offset_ms
 
-    def _choose_generation(self, catalog: Catalog) -> Task[None]:
-        """Continue the cluster's generation if it has one whose files fit its log. Otherwise begin one."""
+    def _choose_generation(self, catalog: Catalog) -> Task[History]:
+        """Continue the generation that the log names if its files fit, or else begin one. Return the named one."""
         while (read := (yield from self._read(NOWHERE))).unix_ms is None:
             yield SOON_MS
         self._generation = self._generation._replace(began_ms=read.generation)
@@ -501,9 +501,8 @@ class BackupActor:
         is_own &= bool(read.generation) and not history.is_forked and not self._has_met_clone
         for end in dict.fromkeys((history.end, history.named_end)):
             is_own = is_own and not (yield from self._read(end)).is_foreign
-        if not self._config.restore_at_start:  # which has beats against a clone, and would not start beside a branch
-            has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
-            is_own &= not (has_moved or read.is_copy)
+        has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
+        is_own &= not (has_moved or read.is_copy)  # an only voter that can be a drill
         for log in history.covered():  # a clone's file that the next tidying would delete
             if is_own and (yield from self._read(log.last)).is_foreign:
                 is_intact = call(partial(self._archive.has_intact, [log.name]))
@@ -525,6 +524,7 @@ class BackupActor:
             self._end = Point(*read.end or NOWHERE)
             self._resumed, self._last = self._end.index, self._end
         self._tasks.log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
+        return history
 
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""
@@ -721,7 +721,8 @@ class BackupActor:
             update={"branches": branches, "parted": parted, "vanished_ms": vanished_ms, "is_successor": is_successor}
         )
         # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
-        tips = [each.about for each in catalog.tips() if each is not history and each.about and each.about.lineage]
+        ends = [each for each in catalog.tips() if each is not history and not history.has_moved_from(each)]
+        tips = [each.about for each in ends if each.about and each.about.lineage]
         rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
         self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
         self._rivals += len({*catalog.lost_after(history), *catalog.unread_beside(history)})

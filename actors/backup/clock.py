@@ -48,20 +48,31 @@ class _Upload(NamedTuple):
 
 
 def find_gaps(
-    catalog: Catalog, lineage: Lineage, own: Generation, read: Callable[[Point], Task[LogRead]]
+    catalog: Catalog, lineage: Lineage, own: Generation, named: History, read: Callable[[Point], Task[LogRead]]
 ) -> Task[list[ClockError]]:
-    """Return the times for which an earlier generation of this timeline has other entries, if they are new."""
+    """Return the new times for which another generation has other entries, as after a rollback.
+
+    Those of this timeline count, and the one that the log has `named`, unless a timeline has left it with its own gap.
+    A later one counts only if this cluster has uploaded nothing since it began: a drill beside it has lost no write.
+    """
+    others = [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]
+    if named.points and not (named.about and set(named.about.lineage[-1:]).intersection(lineage[:-1])):
+        others.append(named)
     gaps = []
-    for history in [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]:
-        if history.generation.began_ms >= own.began_ms or not (now := (yield from read(history.end))).is_foreign:
+    for history in dict.fromkeys(each for each in others if each.generation != own):
+        is_later = history.generation.began_ms > own.began_ms
+        if is_later and named.end.unix_ms > history.generation.began_ms:
+            continue
+        if not (now := (yield from read(history.end))).is_foreign:
             continue
         points, shared, foreign = history.points, -1, len(history.points) - 1
         while foreign - shared > 1:
             middle = (shared + foreign) // 2
             shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
-        from_ms = max(history.latest_ms(points[shared]) if shared >= 0 else 0, 1)
+        last_ms = named.end.unix_ms if is_later else history.latest_ms(points[shared]) if shared >= 0 else 0
+        from_ms, now_ms = max(last_ms, 1), now.unix_ms or max(own.began_ms, history.end.unix_ms)
         if not any(0 < each.from_ms <= from_ms < each.until_ms for each in unpack_errors(now.clock_errors)):
-            gaps.append(ClockError(0, 1, 0, min(own.began_ms, now.unix_ms or own.began_ms), from_ms))
+            gaps.append(ClockError(0, 1, 0, now_ms if is_later else min(own.began_ms, now_ms), from_ms))
     return gaps
 
 

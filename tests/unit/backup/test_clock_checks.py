@@ -23,7 +23,7 @@ from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground, Send
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import NOWHERE, ArchiveError, Target
+from backup.catalog import NOWHERE, ArchiveError, History, Target
 from backup.clocks import measurements
 from backup.names import Measurement, Point
 from backup.reading import check_clock
@@ -231,12 +231,30 @@ def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_commo
     for _ in range(2):
         node.boot(0)
         catalog, own = Mock(of_timeline=lambda _id: [earlier]), GENERATION._replace(began_ms=10**14)
-        gaps = finish(find_gaps(catalog, (Mock(),), own, read))
+        gaps = finish(find_gaps(catalog, (Mock(),), own, earlier, read))
         with patch.object(backup_actor, "find_gaps", lambda *_, found=gaps: returning(found)):
             later += node.run(20, writes=writes)
     assert len(unpack_errors(node.world.store.clock_errors)) == 2, "an earlier error stays"
     answers = [node.in_history(each) for each in (revisions[1], revisions[-1], *later)]
     assert answers == [revisions[1] if has_common_file else None, None, *later]
+
+
+@pytest.mark.parametrize(
+    ("other_ms", "is_named", "gap"),
+    [(-1, True, True), (-1, False, False), (HOUR_MS, False, True), (1, False, False)],
+    ids=["named before an upgrade", "of another timeline", "later, while it was down", "later, while it has written"],
+)
+def test_which_other_generations_make_a_gap(other_ms: int, *, is_named: bool, gap: bool) -> None:
+    own = World().history()
+    other = History(GENERATION._replace(began_ms=GENERATION.began_ms + other_ms), [])
+    other.points, other.end = own.points, own.end
+
+    def read(_point: Point) -> Iterator[object]:
+        yield from ()
+        return Mock(is_foreign=True, unix_ms=own.end.unix_ms + 2 * HOUR_MS, clock_errors=b"")
+
+    catalog = Mock(of_timeline=lambda _id: [own, other] if other_ms > 0 else [own])
+    assert bool(finish(find_gaps(catalog, (Mock(),), GENERATION, other if is_named else own, read))) == gap
 
 
 def test_member_without_a_backup_ends_the_errors_that_last() -> None:

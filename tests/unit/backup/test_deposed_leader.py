@@ -133,11 +133,10 @@ def test_only_voter_at_another_address_continues_only_what_was_written_there(not
     assert begins_generation(leader.run(1000)) == (is_elsewhere and noted == "old")
 
 
-@pytest.mark.parametrize("restores", [False, True])
-def test_only_voter_in_a_copied_directory_begins_a_generation(*, restores: bool) -> None:
-    leader = Leader(generation=GENERATION.began_ms, restores=restores)
+def test_only_voter_in_a_copied_directory_begins_a_generation() -> None:
+    leader = Leader(generation=GENERATION.began_ms)
     leader.read = leader.read.model_copy(update={"voters": (1,), "is_copy": True})
-    assert begins_generation(leader.run(1000)) != restores
+    assert begins_generation(leader.run(1000))
 
 
 def test_only_voter_begins_its_generation_also_at_a_stop() -> None:
