@@ -717,7 +717,9 @@ def clusters_of(bucket: Bucket) -> set[int]:
     """
     stored = bucket.list(names.FORMAT_DIR)
     files = list(filter(None, map(names.parse, stored)))
-    found = {key.cluster for key, file in files if not isinstance(file, Note) and stored[file.name].size > 0}
+    found = {
+        key.cluster for key, file in files if not isinstance(file, Note) and stored[file.name].size == file.size > 0
+    }
     if found or not files:
         return found
     noted = [each for each in Archive(bucket).catalog().histories.values() if each.stored_ms]

@@ -311,6 +311,8 @@ class History:
     def misses(self, name: str) -> bool:
         """Return whether a damaged file can have had something that the valid ones lack."""
         _, file = parse(name) or (None, None)
+        if file is not None and not file.size:  # no member writes such a name
+            return False
         if isinstance(file, Piece):
             is_known = all(each in self.manifests for each in self.files if isinstance(each, Copy))
             return not is_known or any(name.rpartition("/")[2] in self.pieces_of(copy) for copy in self.manifests)

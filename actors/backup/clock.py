@@ -53,26 +53,32 @@ def find_gaps(
     """Return the new times for which another generation has other entries, as after a rollback.
 
     Those of this timeline count, and the one that the log has `named`, unless a timeline has left it with its own gap.
-    A later one counts only if this cluster has uploaded nothing since it began: a drill beside it has lost no write.
+    One that has begun before the last upload of one of this log's own is a drill, and has lost no write.
     """
-    others = [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]
+    found = [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]
     if named.points and not (named.about and set(named.about.lineage[-1:]).intersection(lineage[:-1])):
-        others.append(named)
-    gaps = []
-    for history in dict.fromkeys(each for each in others if each.generation != own):
-        is_later = history.generation.began_ms > own.began_ms
-        if is_later and named.end.unix_ms > history.generation.began_ms:
+        found.append(named)
+    reads: dict[History, LogRead] = {}
+    for history in found if any(each.generation != own for each in found) else ():
+        reads[history] = yield from read(history.named_end)
+    ours, gaps = [history for history, now in reads.items() if not now.is_foreign], []
+    for history, now in reads.items():
+        began_ms = history.generation.began_ms
+        if history in ours or any(each.generation.began_ms < began_ms < each.end.unix_ms for each in ours):
             continue
-        if not (now := (yield from read(history.end))).is_foreign:
-            continue
-        points, shared, foreign = history.points, -1, len(history.points) - 1
+        points, shared, foreign = history.points, -1, len(history.points)
         while foreign - shared > 1:
             middle = (shared + foreign) // 2
             shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
-        last_ms = named.end.unix_ms if is_later else history.latest_ms(points[shared]) if shared >= 0 else 0
-        from_ms, now_ms = max(last_ms, 1), now.unix_ms or max(own.began_ms, history.end.unix_ms)
+        earlier_ms = [each.end.unix_ms for each in ours if each.generation.began_ms < began_ms]
+        from_ms = max([1, *earlier_ms, history.latest_ms(points[shared]) if shared >= 0 else 0])
+        now_ms = now.unix_ms or own.began_ms
+        ended_ms = min(
+            history.named_end.unix_ms, max(history.stored_ms.values(), default=0)
+        )  # this clock can be behind
+        until_ms = max(now_ms if began_ms > own.began_ms else min(own.began_ms, now_ms), ended_ms)
         if not any(0 < each.from_ms <= from_ms < each.until_ms for each in unpack_errors(now.clock_errors)):
-            gaps.append(ClockError(0, 1, 0, now_ms if is_later else min(own.began_ms, now_ms), from_ms))
+            gaps.append(ClockError(0, 1, 0, until_ms, from_ms))
     return gaps
 
 
@@ -110,8 +116,8 @@ class Clock:
         self._noted_ms: int | None = None
         self._vouched_ms: int | None = None
         """The offset at the last probe."""
-        self._looks_ahead = False
-        """An upload since then has shown the clock ahead, so the next probe comes sooner."""
+        self._looks_wrong = False
+        """An upload since then has shown the clock out of the tolerance, so the next probe comes sooner."""
 
     @property
     def ahead_s(self) -> float | None:
@@ -211,7 +217,9 @@ class Clock:
                 yield from self._note(Measurement(since, file.last, ahead_ms))
             elif stored_ms and is_quick and not self._differs(ahead_ms):
                 self._since = max(self._since, file.last)
-            self._looks_ahead |= bool(stored_ms) and is_quick and (self._noted_ms or 0) <= STEP_MS_MAX < ahead_ms
+            self._looks_wrong |= (
+                bool(stored_ms) and is_quick and abs(self._noted_ms or 0) <= STEP_MS_MAX < abs(ahead_ms)
+            )
             del self._uploads[0]
 
     @property
@@ -232,10 +240,10 @@ class Clock:
             is_measured = False
             with suppress(NodeError):  # the uploads report a bucket that fails
                 is_measured = yield from self._measure(self._offset_ms)
-            self._looks_ahead = False
+            self._looks_wrong = False
             for _ in range(LOOKS_PER_INTERVAL if is_measured else 1):
                 yield self._interval_ms // LOOKS_PER_INTERVAL if is_measured else pause_ms
-                if self._looks_ahead or (self._offset_ms is not None and self._needs_probe):
+                if self._looks_wrong or (self._offset_ms is not None and self._needs_probe):
                     break
             pause_ms = self._retry_ms if is_measured else min(2 * pause_ms, self._interval_ms // 10 + self._retry_ms)
 

@@ -46,6 +46,7 @@ from raft import membership
 from raft.configuration import Configuration
 from raft.core import Raft
 from raft.log import Log as RaftLog
+from raft.recovery import moved_urls
 
 POINT_DISTANCE_BYTES: Final = 4 << 20
 """Entries between two points that are remembered. A file of the backup ends at a point."""
@@ -298,8 +299,8 @@ class BackupFeed:
         committed = membership.committed_configuration(core)
         urls = listed = committed.voter_urls()
         identity, is_alone = self._actor.identity, committed.voters == (core.member,)
-        if is_alone and identity.peer_urls and set(identity.peer_urls).isdisjoint(listed[0]):
-            urls = (identity.peer_urls,)
+        if is_alone:
+            urls = (moved_urls(committed.members[core.member], identity.peer_urls),)
         if self._first_generation is None:
             self._first_generation = committed.generation
         read = LogRead(

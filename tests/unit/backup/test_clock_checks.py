@@ -214,8 +214,8 @@ def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_commo
     node.boot(0)
     revisions = node.run(30)
     earlier = node.world.history()
-    earlier.end = earlier.end._replace(index=999, revision=999)
-    earlier.points.append(earlier.end)
+    earlier.named_end = earlier.end._replace(index=999, revision=999)
+    earlier.points.append(earlier.named_end)
 
     node._answer(RecordClocks(check=ClockCheck(pack_errors([ClockError(0, 1, 5000)])).pack()))
 
@@ -224,7 +224,7 @@ def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_commo
         return result
 
     def read(point: Point) -> Iterator[object]:
-        is_foreign = point == earlier.end or not has_common_file
+        is_foreign = point == earlier.named_end or not has_common_file
         return returning(Mock(is_foreign=is_foreign, unix_ms=node.true_ms, clock_errors=node.world.store.clock_errors))
 
     later = []
@@ -247,11 +247,12 @@ def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_commo
 def test_which_other_generations_make_a_gap(other_ms: int, *, is_named: bool, gap: bool) -> None:
     own = World().history()
     other = History(GENERATION._replace(began_ms=GENERATION.began_ms + other_ms), [])
-    other.points, other.end = own.points, own.end
+    other.named_end = own.end._replace(index=999)
+    other.points = [other.named_end]
 
-    def read(_point: Point) -> Iterator[object]:
+    def read(point: Point) -> Iterator[object]:
         yield from ()
-        return Mock(is_foreign=True, unix_ms=own.end.unix_ms + 2 * HOUR_MS, clock_errors=b"")
+        return Mock(is_foreign=point == other.named_end, unix_ms=own.end.unix_ms + 2 * HOUR_MS, clock_errors=b"")
 
     catalog = Mock(of_timeline=lambda _id: [own, other] if other_ms > 0 else [own])
     assert bool(finish(find_gaps(catalog, (Mock(),), GENERATION, other if is_named else own, read))) == gap

@@ -168,6 +168,7 @@ def test_verify_passes_an_added_file_and_asks_only_once_for_a_damaged_one() -> N
     world.archive.write_about(world.history(), About(keep_ms=1 << 40))
     world.bucket[added := f"{FOLDER}/pieces/000000000001-abcdef-7-00000000.zst"] = world.bucket[log.name] = b""
     assert [world.history().misses(name) for name in (added, log.name)] == [False, True]
+    assert not world.history().misses(f"{FOLDER}/cut/9-0-00000000.json")
     error = ArchiveError("damaged")
     assert "is asked" in str(_with_alarm(error, world.archive, GENERATION))
     (note,) = world.history().notes("damaged")
