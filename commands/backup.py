@@ -29,7 +29,7 @@ from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation,
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
-from protocol.clocks import ended, pack_errors, unpack_errors
+from protocol.clocks import ClockError, ended, pack_errors, unpack_errors
 from protocol.entries import LOG_START, LogPosition
 from protocol.errors import ConfigError
 from protocol.timeline import timeline_text
@@ -208,11 +208,8 @@ class Source:
             term, now_ms = max(end.term for end in self._ends) + 1, time.time_ns() // 1_000_000
             if bump != 0 and revision >= BEGIN_MAX:
                 raise ConfigError(f"revision {revision} is too high for a backup; give a smaller --bump-revision, or 0")
-            if bump == 0 and store.version >= V0_4:  # the log has an error of the clock only after its revisions
-                known = errors_of(measurements(self._history) + unmeasured(self._history) + without_note(self._history))
-                kept = [each for each in known if each.after < store.revision] + unpack_errors(store.clock_errors)
-                errors = [each._replace(last=min(each.last, store.revision)) for each in ended(kept, store.revision)]
-                store.engine.write([(CLOCK_ERRORS_KEY, pack_errors(errors))])
+            if bump == 0 and store.version >= V0_4:
+                _keep_doubts(store, self._history)
             state = begin_new_cluster(store, term, None if bump == 0 else revision, now_ms)
             users = sum(1 for _ in store.engine.scan_keys(USER, USER_END))
             leases = sum(1 for _ in store.engine.scan_keys(LEASE, LEASE_END))
@@ -253,6 +250,18 @@ class Source:
                 if history.copies and now.copies and now.copies[0].point > history.copies[-1].point:
                     raise ArchiveError("later copies have replaced those that this was reading; repeat it") from None
                 raise _with_alarm(error, self._archive, generation) from None
+
+
+def _keep_doubts(store: MvccStore, history: History) -> None:
+    """Give a store that keeps its past what only later entries have shown of its times."""
+    known = errors_of(measurements(history) + unmeasured(history) + without_note(history))
+    if (latest_ms := history.latest_ms(Point.of(store.state()))) < store.unix_ms:
+        sure = [at for at in history.points if at.index < store.applied and not at.is_doubtful]
+        after = max((at.revision for at in sure if at.unix_ms <= latest_ms), default=0)
+        known.append(ClockError(after, store.revision, 0))
+    kept = [each for each in known if each.after < store.revision] + unpack_errors(store.clock_errors)
+    errors = [each._replace(last=min(each.last, store.revision)) for each in ended(kept, store.revision)]
+    store.engine.write([(CLOCK_ERRORS_KEY, pack_errors(errors))])
 
 
 def _with_alarm(error: ArchiveError, archive: Archive, generation: Generation) -> ArchiveError:

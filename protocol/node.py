@@ -80,6 +80,8 @@ class Memory(NamedTuple):
     sightings: tuple[Sighting, ...] = ()
     is_established: bool = False
     """Its founding was once seen to be long ago or in the future, so no clock makes the cluster newborn again."""
+    copied_generation: int = 0
+    """The backup's generation when this only voter first led in a copied directory. Its original can continue that."""
 
     @property
     def awaits_choice(self) -> bool:

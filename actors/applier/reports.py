@@ -21,7 +21,7 @@ from protocol.versions import V0_4
 from storage.engine.errors import classifying
 from storage.mvcc.records import LARGE_DELETION, LARGE_DELETION_KEY
 from storage.mvcc.stamps import revisions_before, stamp_of
-from storage.mvcc.store import MvccStore
+from storage.mvcc.store import MvccStore, terms_of
 from storage.v2.records import next_expiry
 
 GATEWAY_INTERVAL_MS: Final = 1000
@@ -58,7 +58,7 @@ class AppliedReports:
         self._gateway_knows = Index(0)
         self._gateway_due = Millis(0)
         self._alarm_changes_reported = 0
-        self._size_reported = 0
+        self._size_reported = self._term_reported = 0
 
     def start(self, now: Millis) -> None:
         """Begin to count the interval of the gateway's updates."""
@@ -89,7 +89,9 @@ class AppliedReports:
                     highest_ms=store.highest_ms,
                     headroom_bytes=store.keys.headroom_bytes,
                     clock_errors=store.clock_errors,
+                    terms=b"" if store.term == self._term_reported else terms_of(store.engine, store.term),
                 )
+                self._term_reported = store.term
                 effects.append(Send("raft", applied_point))
             elif store.clock_errors and lasts(store.clock_errors):  # no measurement will end it
                 check = ClockCheck(pack_errors(ended(unpack_errors(store.clock_errors), store.revision)))

@@ -52,12 +52,14 @@ def find_gaps(
 ) -> Task[list[ClockError]]:
     """Return the new times for which another generation has other entries, as after a rollback.
 
-    Those of this timeline count, and the one that the log has `named`, unless a timeline has left it with its own gap.
+    Those of this timeline count, and the one that the log has `named`, unless a timeline has left it with its own gap;
+    and descendants of that one which it has not met.
     One that has begun before the last upload of one of this log's own is a drill, and has lost no write.
     """
     found = [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]
     if named.points and not (named.about and set(named.about.lineage[-1:]).intersection(lineage[:-1])):
         found.append(named)
+    found += [each for each in catalog.with_data() if each.timelines_after(named) and not named.has_run_beside(each)]
     reads: dict[History, LogRead] = {}
     for history in found if any(each.generation != own for each in found) else ():
         reads[history] = yield from read(history.named_end)

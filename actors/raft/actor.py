@@ -195,6 +195,7 @@ class RaftActor(ActorEffects):
         self._lost_disks = LostDisks()
         self.probes = PeerProbes(self, self.backup, lambda: self.store_repair.damage is not None, self._after_pings)
         self.timelines = Timelines(self, self.addresses, self.probes, rng.getrandbits, self.backup.highest_ms)
+        self.backup.copied_generation = lambda: self.timelines.memory.copied_generation
         self.removal = OwnRemoval(self, self.timelines.on_replaced, lambda member: self.is_connected(member))
         self.repairs = Repairs(self, self.timelines.is_contested)
         self.store_repair = StoreRepair(self, self.repairs)

@@ -6,6 +6,7 @@ check that they could take over.
 """
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -20,7 +21,7 @@ from backup.names import FILE_ENTRIES_MAX
 from protocol.caller import decode_token_assignment, encode_token_assignment, hash_prefix
 from protocol.commands import CommandKind, decode_kinds_and_bodies, encode_batch
 from protocol.documents.status import BackupProgress
-from protocol.entries import Entry, EntryKind, highest_time, time_of, with_time_of
+from protocol.entries import Entry, EntryKind, LogPosition, highest_time, time_of, with_time_of
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.peer import Fitness
 from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
@@ -39,6 +40,7 @@ from protocol.messages.raft_backup import (
     RecordClocks,
     WriteOwed,
 )
+from protocol.terms import contradict
 from protocol.timeline import Origin, has_fork
 from protocol.types import NO_MEMBER, NO_STORE, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
@@ -74,12 +76,14 @@ class BackupFeed:
         """Oldest first. Empty on a node without a backup."""
         self.highest: tuple[int, int] = 0, 0
         """An applied index, and the highest time of the store up to there."""
-        self._headroom_bytes, self._clock_errors = 0, b""
+        self._headroom_bytes, self._clock_errors, self._terms = 0, b"", b""
         self._may_wake = False
         """The actor has read since it was last woken."""
         self.skipped = Index(0)
         """An entry that no restore could apply either, so that the backup must go on from a copy."""
         self.fence: Fence | None = None
+        self.copied_generation: Callable[[], int] = int
+        """Returns `Memory.copied_generation`; set by the actor."""
         self.settings = Fitness()
         self._is_outvoted = self._leader_fails = False
         self.uploads, self._restorable = Lag(), Lag()
@@ -102,7 +106,6 @@ class BackupFeed:
         """The last term that it has led began at cluster version 0.3."""
         self._inherited = 0
         """Up to this index, the files of the term that the last actor has archived can be its own."""
-        self._first_generation: int | None = None
         self._spawned = 0
         self._spawned_at = self._spawn_at = self._remind_at = Millis(0)
         self._pause_ms = 0
@@ -263,6 +266,7 @@ class BackupFeed:
             points.pop()
         points.append(message.point)
         self._headroom_bytes, self._clock_errors = message.headroom_bytes, message.clock_errors
+        self._terms = message.terms or self._terms
         self._hook.plan()
         if self._may_wake and self._name and self._term is not None and unread_share(core) > FILLED_SHARE:
             self._may_wake = False
@@ -279,7 +283,8 @@ class BackupFeed:
         unix_ms, is_sure = core.wall_clock(now) or (None, False)
         found: dict[str, object] = {}
         end = next((point for point in self.points if point[0] > after), None)
-        if after < log.mark.index and _is_later(message.after, log, self.points[-1]):
+        has_other_term = after < log.mark.index and contradict(self._terms, LogPosition(Term(message.after[1]), after))
+        if has_other_term or (after < log.mark.index and _is_later(message.after, log, self.points[-1])):
             found = {"is_foreign": True}
         elif after < max(log.mark.index, self.skipped) or message.after[1] == 0:
             found = {"is_cut": True, "end": self.points[-1]}
@@ -298,17 +303,14 @@ class BackupFeed:
         core.backup_needs_after = Index(self.points[-1][0]) if "is_cut" in found else after
         committed = membership.committed_configuration(core)
         urls = listed = committed.voter_urls()
-        identity, is_alone = self._actor.identity, committed.voters == (core.member,)
-        if is_alone:
-            urls = (moved_urls(committed.members[core.member], identity.peer_urls),)
-        if self._first_generation is None:
-            self._first_generation = committed.generation
+        if is_alone := committed.voters == (core.member,):
+            urls = (moved_urls(committed.members[core.member], self._actor.identity.peer_urls),)
         read = LogRead(
             lineage=committed.timelines,
             voters=committed.voters if committed.version >= V0_4 else (),
             peer_urls=urls,
             is_elsewhere=urls != listed,
-            is_copy=is_alone and identity.memory.is_copy and committed.generation == self._first_generation,
+            is_copy=is_alone and 0 < committed.generation == self.copied_generation(),
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,

@@ -236,6 +236,8 @@ class Timelines:
         if self._leads_mutely(core) and not self.is_elsewhere(core):
             self.speak(core)
         is_in_place = self._has_had_leader and not self._actor.is_mute
+        if is_in_place and memory.is_copy and core.configuration.voters == (core.member,):
+            memory = memory._replace(copied_generation=core.configuration.generation)
         self._remember(memory._replace(is_copy=False, has_moved=False) if is_in_place else memory)
         self._update_gate(core)
 

@@ -742,6 +742,7 @@ class DataDirectory:
                 known.get("former_urls", ()),
                 known.get("sightings", ()),
                 bool(known.get("is_established")),
+                known.get("copied_generation", 0),
             )
             self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
             self._is_version_checked = known.get("oldest_version") == OLDEST
@@ -869,6 +870,7 @@ class DataDirectory:
                 "former_urls": memory.former_urls,
                 "sightings": memory.sightings,
                 "is_established": memory.is_established,
+                "copied_generation": memory.copied_generation,
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},
                 "founders": [

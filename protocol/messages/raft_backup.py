@@ -27,6 +27,8 @@ class PointApplied(LocalMessage):
     """As in `KeyCount`."""
     clock_errors: bytes = b""
     """Those of the store, as in `ClockCheck`."""
+    terms: bytes = b""
+    """Its `protocol.terms`; only with the first point of a term."""
 
 
 class ReadLog(LocalMessage):

@@ -5,6 +5,7 @@ import json
 import shutil
 import subprocess
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from flag_nodes import ACTD, FlagCluster, FlagNode, single_node
 
 from actd import ActdError, Client
 from actd.ctl.failure import Exit
+from actd.errors import DoubtfulTime
 from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR, sockets_directory
 from backup.archive import Archive
 from backup.bucket import open_bucket
@@ -157,6 +159,37 @@ def test_a_cluster_leaves_a_generation_into_which_its_clone_has_written(backed: 
     wait_until(lambda: len(backed.last_revisions()) == 2, 60, lambda: f"a generation begins:\n{backed.node.log}")
     backed.await_metric("actd_backup_branches")
     assert backed.put_and_await() == backed.last_revisions()[1]
+
+
+@pytest.mark.slow
+def test_a_copy_begins_a_generation_and_its_original_refuses_the_times_that_it_has_missed(backed: Backed) -> None:
+    backed.start()
+    backed.put_and_await()
+    backed.node.stop()
+    data, original, away = (backed.node.directory / name for name in ("s1", "original", "away"))
+    shutil.copytree(data.rename(original), data)
+    backed.bucket.rename(away)
+    backed.start()  # which must not forget that it is a copy
+    backed.node.stop()
+    away.rename(backed.bucket)
+    backed.start()
+    backed.put_and_await()
+    missed = datetime.now(UTC)
+    assert len(backed.last_revisions()) == 2
+    assert not backed.client.metrics().value("actd_backup_branches"), "it can as well have been moved"
+    backed.node.stop()
+    shutil.rmtree(data)
+    original.rename(data)
+    backed.start()
+    backed.put_and_await()
+
+    def is_refused() -> bool:
+        try:
+            return not backed.client.revision_at(missed)
+        except DoubtfulTime:
+            return True
+
+    wait_until(is_refused, 30, "the gap is in the log")
 
 
 @pytest.mark.long

@@ -4,11 +4,12 @@ import random
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
 from actors.raft.actor import REPLAY_LOG_INTERVAL_MS, RaftActor
-from actors.raft.backup import NOTING_MS, _contradicts, _is_later
+from actors.raft.backup import NOTING_MS, BackupFeed, _contradicts, _is_later
 from actors.raft.snapshots import FAILED_BUILDS_MAX
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer, SpawnHelper
@@ -24,7 +25,7 @@ from protocol.messages.raft_backup import BackupReported, LogRead, PointApplied,
 from protocol.node import InitialMember, NodeIdentity
 from protocol.terms import with_term
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, Millis, Revision, StoreId, Term
-from raft.configuration import founding_configuration
+from raft.configuration import Configuration, founding_configuration
 from raft.log import Log as RaftLog
 from raft.progress import ProgressState
 from raft.roles import Role
@@ -938,6 +939,18 @@ def test_a_backup_that_ends_before_the_log_but_in_a_later_term_or_time_is_of_ano
 ) -> None:
     log = RaftLog(LogPosition(Term(1), Index(9)), (Entry(Term(1), Index(10), 0, with_time(b"", 1000)),))
     assert _is_later((5, term, 2, unix_ms, 0), log, (10, 1, 3, 1000, doubts)) is is_foreign
+
+
+@pytest.mark.parametrize(("term", "is_foreign"), [(3, False), (4, True), (0, False)])
+def test_a_backup_that_ends_before_the_log_is_compared_with_the_terms_of_the_store(term: int, is_foreign: bool) -> None:
+    feed, core = BackupFeed(actor := Mock()), Mock(log=RaftLog(LogPosition(Term(9), Index(50))), commit=50)
+    core.wall_clock.return_value = None
+    terms = with_term(with_term(b"", LogPosition(Term(3), Index(2))), LogPosition(Term(9), Index(20)))
+    for each in (terms, b""):
+        feed._on_point(PointApplied(point=(50, 9, 2, 0, 0), terms=each), core, Millis(0))
+    with patch("raft.membership.committed_configuration", return_value=Configuration(())):
+        feed._on_read(ReadLog(after=(10 * bool(term), term, 2, 0, 0)), core, Millis(0))
+    assert actor.emit.call_args.args[0].message.is_foreign is is_foreign
 
 
 @pytest.mark.parametrize("index", [10, 11])

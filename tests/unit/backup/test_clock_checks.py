@@ -28,6 +28,7 @@ from backup.clocks import measurements
 from backup.names import Measurement, Point
 from backup.reading import check_clock
 from backup.replay import finish
+from commands.backup import _keep_doubts
 from config.backup import BackupConfig
 from config.cluster import RaftConfig
 from protocol.clocks import CLOCK_ERRORS_MAX, ClockCheck, ClockError, pack_errors, unpack_errors
@@ -230,7 +231,7 @@ def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_commo
     later = []
     for _ in range(2):
         node.boot(0)
-        catalog, own = Mock(of_timeline=lambda _id: [earlier]), GENERATION._replace(began_ms=10**14)
+        catalog, own = Mock(of_timeline=lambda _id: [earlier], with_data=list), GENERATION._replace(began_ms=10**14)
         gaps = finish(find_gaps(catalog, (Mock(),), own, earlier, read))
         with patch.object(backup_actor, "find_gaps", lambda *_, found=gaps: returning(found)):
             later += node.run(20, writes=writes)
@@ -254,8 +255,28 @@ def test_which_other_generations_make_a_gap(other_ms: int, *, is_named: bool, ga
         yield from ()
         return Mock(is_foreign=point == other.named_end, unix_ms=own.end.unix_ms + 2 * HOUR_MS, clock_errors=b"")
 
-    catalog = Mock(of_timeline=lambda _id: [own, other] if other_ms > 0 else [own])
+    catalog = Mock(of_timeline=lambda _id: [own, other] if other_ms > 0 else [own], with_data=list)
     assert bool(finish(find_gaps(catalog, (Mock(),), GENERATION, other if is_named else own, read))) == gap
+
+
+@pytest.mark.parametrize("shares_clock", [False, True], ids=["measured", "taken back"])
+def test_restored_history_has_the_doubts_of_later_entries(*, shares_clock: bool) -> None:
+    node = Node(shares_clock=shares_clock)
+    node.boot(0)
+    right = node.run(20)
+    node.run(100, writes=False)
+    node.is_away = True
+    node.boot(45_000 if shares_clock else -25_000)
+    wrong = node.run(40)
+    index, node.is_away = node.world.point.index, False
+    node.run(10)
+    node.boot(0)
+    node.run(70)
+    store = node.world.restore(index=index)
+    _keep_doubts(store, node.world.history())
+    with pytest.raises(DoubtfulTime):
+        _read_revision(encode(_revision_at(store, Time(unix_ms=node.made_ms[wrong[-2]] + 2500))))
+    assert _revision_at(store, Time(unix_ms=node.made_ms[right[1]] + 2500)).revision == node.in_history(right[1])
 
 
 def test_member_without_a_backup_ends_the_errors_that_last() -> None:
