@@ -828,6 +828,7 @@ class Catalog:
             raise ArchiveError(
                 "the backup has no generation of this cluster's timeline; give a --generation of `actd backup list`"
             )
+        own = [each for each in own if written_ms in (0, each.generation.began_ms)]
         return own[0] if len(own) == 1 and own[0].has_begun(target) else self.choose(target)
 
     def refuse_before_gap(self, history: History, target: Target, remedy: str) -> None:

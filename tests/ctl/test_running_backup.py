@@ -22,7 +22,7 @@ from actd.errors import DoubtfulTime
 from actors.supervisor.data_dir import IDENTITY_FILE, RESTORING_DIR, sockets_directory
 from backup.archive import Archive
 from backup.bucket import open_bucket
-from backup.catalog import ArchiveError
+from backup.catalog import ArchiveError, Target
 from backup.reading import open_archive, read_range
 from commands.backup import END, Source
 from config.cluster import StorageConfig
@@ -175,7 +175,8 @@ def test_a_copy_begins_a_generation_and_its_original_refuses_the_times_that_it_h
     backed.start()
     backed.put_and_await()
     missed = datetime.now(UTC)
-    assert len(backed.last_revisions()) == 2
+    _, moved = (catalog := open_archive(backed.bucket.as_uri(), ()).catalog()).with_data()
+    assert catalog.choose_for(moved.about.lineage[-1].id, Target(), moved.generation.began_ms) is moved
     assert not backed.client.metrics().value("actd_backup_branches"), "it can as well have been moved"
     backed.node.stop()
     shutil.rmtree(data)
