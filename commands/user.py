@@ -14,7 +14,7 @@ import typer
 
 from actd import Client
 from actd.calls import FROM_KEY, describe_range, prefix_range
-from actd.ctl.user_names import check_never_deleted, note_names
+from actd.ctl.user_names import check_never_deleted, check_not_made_again, claim_name, role_of
 from commands.command import Command
 from commands.pki import console
 from protocol.caller import ROOT
@@ -27,35 +27,13 @@ UNLESS_ROTATED: Final = "unless they have expired, or `actd rotate --grace 0s` h
 app = Command("user", __doc__)
 
 
-def make_user(client: Client, name: str, role: str) -> bool:
-    """Make the user and its role, unless it has that role already. Return whether the user is new.
-
-    The user is made first, so a trace without it is always that of a deleted user, never of an interrupted run.
-    """
-    check_never_deleted(client, name)
-    is_new, has_role = name not in client.auth.users(), role in client.auth.roles()
-    if has_role and not is_new and role not in client.auth.user_roles(name) and client.auth.role_permissions(role):
-        raise ConfigError(
-            f"{name} lacks its role {role}, so the user may have been deleted and made again. Then every copy of the "
-            f"old credentials would get the new rights; if none is left, run `actdctl role delete {role}` first"
-        )
-    if is_new:
-        client.auth.user_add(name, no_password=True)
-    note_names(client, name)
-    if role not in client.auth.user_roles(name):
-        if not has_role:  # or a run was interrupted
-            client.auth.role_add(role)
-        client.auth.user_grant_role(name, role)
-    return is_new
-
-
 def _check_no_other_write(client: Client, name: str, ranges: list[tuple[bytes, bytes]]) -> None:
     """Raise `ConfigError` if the user could still write there: rights add up, and only an equal one is replaced."""
     for role in client.auth.user_roles(name):
         for each in client.auth.role_permissions(role) if role != ROOT else ():
             end = each.range_end or each.key + b"\0"
             overlaps = any(each.key < last and (end == FROM_KEY or first < end) for first, last in ranges)
-            if overlaps and each.kind != "read" and (role != f"user:{name}" or (each.key, end) not in ranges):
+            if overlaps and each.kind != "read" and (role != role_of(name) or (each.key, end) not in ranges):
                 keys = describe_range(each.key, each.range_end)
                 raise ConfigError(f"the role {role} lets {name} write {keys}; change that with `actdctl role` first")
         if role == ROOT:
@@ -78,7 +56,7 @@ def main(
         raise ConfigError("--prefix is empty, which would allow all keys; give one such as /app/")
     if read_only and not prefix:
         raise ConfigError("--read-only needs each --prefix that it is for; `actdctl role list` shows them")
-    node, role = console.open_directory(node_dir), f"user:{name}"
+    node, role = console.open_directory(node_dir), role_of(name)
     node.authorities()  # before the cluster is changed
     node.check_renewable()
     with node.client(CALL_S_MAX) as client:
@@ -86,12 +64,15 @@ def main(
             raise ConfigError(f"there is no user {name}; give --prefix, or make it in the source that this one follows")
         if read_only and name in client.auth.users():
             _check_no_other_write(client, name, [prefix_range(os.fsencode(each)) for each in prefix or ()])
-        is_new = bool(prefix) and make_user(client, name, role)
+        if is_new := name not in client.auth.users():
+            check_never_deleted(client, name)
+            client.auth.user_add(name, no_password=True)  # first, so that a trace without it is that of a deleted user
+        check_not_made_again(client, name)
         if not prefix and client.member_status().is_following:
             node.unnoted.mkdir(exist_ok=True)
             (node.unnoted / name).touch()
-        elif not prefix:
-            note_names(client, name)
+        else:
+            claim_name(client, name)
         for each in prefix or ():
             client.auth.role_grant_prefix(role, "read" if read_only else "readwrite", os.fsencode(each))
         members = client.members()

@@ -255,7 +255,7 @@ class NodeDirectory:
 
     @property
     def unnoted(self) -> Path:
-        """Has a file for each name with a certificate for which the cluster may lack `note_names`."""
+        """Has a file for each name with a certificate for which the cluster may lack `claim_name`."""
         return self.pki / "unnoted"
 
     def note_recipient(self, host: str) -> None:

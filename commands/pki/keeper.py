@@ -26,7 +26,7 @@ from pydantic import ValidationError
 from setproctitle import setproctitle
 
 import actd
-from actd.ctl.user_names import note_names
+from actd.ctl.user_names import claim_name
 from actors.links.sockets import bind_tcp
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, run_in_child_process
 from actors.tls.contexts import common_name_of, load_revocation_lists
@@ -204,7 +204,7 @@ class Keeper:
                 self._node.note_place()
             self._end_graces()
             for file in self._node.unnoted.glob("*"):
-                note_names(client, file.name)
+                claim_name(client, file.name)
                 file.unlink()
             commit_ended(client, read_ended(self._node.data))
 

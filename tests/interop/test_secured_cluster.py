@@ -285,6 +285,10 @@ def test_user_with_the_name_of_a_deleted_one_inherits_nothing(machines: Machines
         client.auth.user_add("again", no_password=True)
         assert "deleted and made again" in command(user.app, *second, status=2)
         client.auth.role_delete(role)
+        for arguments in (second, ["again", second[-1]]):
+            assert "deleted and made again" in command(user.app, *arguments, status=2)
+        wait_until(lambda: not any(node.unnoted.glob("*")), WAIT_S)
+        client.auth.role_revoke("actd:users", "again")
         command(user.app, *second)
         assert [(each.kind, each.key) for each in client.auth.role_permissions(role)] == [("read", b"/new/")]
         client.auth.user_delete("again")
