@@ -333,7 +333,7 @@ class SnapshotReceiver:
         self._arrived_at = Millis(0)
         self._staged = False
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
-        self._handlers.add(lifecycle.StopActor, lambda _message, _now: [Halt("stopped")])
+        self._handlers.add(lifecycle.StopActor, self._on_stop)
         self._handlers.add(peer.OfferSnapshot, self._on_offer)
         self._handlers.add(peer.ProbeSnapshot, self._on_probe)
         self._handlers.add(peer.SnapshotChunk, self._on_chunk)
@@ -370,6 +370,11 @@ class SnapshotReceiver:
         if needed > free:
             raise DiskFailed(f"the snapshot has {needed} bytes, and the disk has room for {free}: make room")
         self._disk.make_dir(partial_path(self._snapshot))
+
+    def _on_stop(self, _message: lifecycle.StopActor, _now: Millis) -> list[Effect]:
+        with suppress(DiskFailed):  # the next transfer can be hours away
+            self._delete_partial()
+        return [Halt("stopped")]
 
     def _delete_partial(self) -> None:
         """Delete what this transfer and interrupted ones have received."""

@@ -34,6 +34,7 @@ from storage.kept_data import (
     COMPARED_FILE,
     LOGGED_FILE,
     Unshared,
+    behind_folders,
     delete_behind,
     has_uncompared_store,
     kept_folders,
@@ -112,16 +113,29 @@ class Predecessor:
         self._awaits_binding = self._lacks_mark = self._is_early = self._was_early = False
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
-        """Plan the comparison with `store`, unless it was made before, or its room is needed against NOSPACE."""
-        # The old store is deleted unread only if that ends a shortage. It is about as large as this one.
+        """Plan the comparison with `store`, unless it was made before."""
+        # The old store is about as large as this one. If its room ends a shortage, it goes before any report.
         if -(size := store.state().size) < spare_bytes <= margin_bytes(size):
             with suppress(DiskFailed):
+                for folder in filter(self._awaits, behind_folders(self._disk)):
+                    self._compare_at_once(folder, store.engine)
                 delete_behind(self._disk)
         folder = self._folder()
         store.is_unconfirmed = bool(folder) or self._is_held()
         self._plan(store)
         if folder and (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
             self.note_only_witness()  # after a recovery all other stores are copies of one
+
+    def _compare_at_once(self, folder: str, copy: Engine) -> None:
+        """Mark the store of `folder` if it contradicts the copy. Nothing is applied meanwhile."""
+        with suppress(Corruption), closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old, classifying(old):
+            slices = _first_contradiction(old, copy, is_marked=False)
+            try:
+                while True:
+                    next(slices)
+            except StopIteration as stop:
+                if stop.value:
+                    write_mark(self._disk, folder, Unshared(0, 0, self._unix_ms() // 1000, _contradiction(stop.value)))
 
     def _plan(self, store: MvccStore) -> None:
         """A snapshot or another repair can come before a comparison has ended."""
@@ -204,17 +218,20 @@ class Predecessor:
         is_marked, mark = folder in unshared_folders(self._disk), read_mark(self._disk, folder)
         what, failure, has_store = "", "", self._awaits(folder)
         is_finding = is_marked and not (mark and mark.after)  # with all its data
-        if not is_finding or (self._was_behind(folder) and self._has_no_other(folder)):
+        is_repeated = is_finding and mark is not None and mark.reason.startswith(CONTRADICTED)  # also for another copy
+        if not is_finding or is_repeated or (self._was_behind(folder) and self._has_no_other(folder)):
             try:
                 if has_store:
-                    what = yield from self._compare_store(folder, copy, is_marked=is_marked)
+                    what = yield from self._compare_store(folder, copy, is_marked=is_marked and not is_repeated)
             except Exception as error:
                 if not (isinstance(error, Corruption | DiskFailed) or is_of_disk(error)):
                     raise
                 failure = str(error)
             if not (what or is_marked):
                 what = yield from self._compare_log(folder, copy)
-        reason = what and f"{CONTRADICTED} {what}, and may differ in more"
+        reason = what and _contradiction(what)
+        if is_repeated and has_store and not (what or failure):
+            reason = "an earlier copy in its place has differed from it; the present one agrees"
         if failure and self._has_no_other(folder):
             reason = f"the copy in its place may differ: no third store has confirmed it, and this one fails: {failure}"
         with suppress(DiskFailed):  # the next start tries again
@@ -271,6 +288,10 @@ class Predecessor:
         known = DiskFailed((read_file(self._disk, f"{folder}/{UNREADABLE_FILE}") or b"").decode(errors="replace"))
         if is_of_disk(known):
             raise known
+
+
+def _contradiction(what: str) -> str:
+    return f"{CONTRADICTED} {what}, and may differ in more"
 
 
 @contextmanager

@@ -283,6 +283,23 @@ def test_comparison_in_a_dispute_marks_the_old_store_and_ends_nothing(tmp_path: 
         assert ("verified" in effects, copy.is_corrupt) == (value == "100", value != "100")
 
 
+@pytest.mark.parametrize("value", ["100", "900"])
+def test_store_whose_room_is_needed_is_compared_first_and_holds_only_that_copy(tmp_path: Path, value: str) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    (tmp_path / KEPT / BEHIND_FILE).touch()
+    (tmp_path / STAGE_DIR).mkdir()
+    opener = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    predecessor = Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics()))
+    with closing((copy := store_with(tmp_path, "store", [put("last", value)])).engine):
+        predecessor.store_opened(copy, 0)
+        predecessor.note_only_witness()
+    assert (tmp_path / KEPT).exists() == copy.is_unconfirmed == (value == "900")
+    with closing((copy := store_with(tmp_path, "right", [put("last", "100")])).engine):
+        assert ("the present one agrees" in compare(tmp_path, copy)) == (value == "900")
+        predecessor.cancel()
+        assert predecessor.confirm(copy, lambda: [Mock()])
+
+
 def test_folder_of_a_repair_is_compared_although_a_snapshot_has_come_since(tmp_path: Path) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("acknowledged", "")]).engine.close()
     (tmp_path / KEPT / LOGGED_FILE).write_text("[0, 0]")
