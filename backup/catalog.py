@@ -540,7 +540,7 @@ class History:
         """
         if not (self.about and other.about and self.points and self.about.lineage[-1:] == other.about.lineage[-1:]):
             return False
-        has_gap = any(0 < each.from_ms < other.end.unix_ms < each.until_ms for each in self.about.clock_errors)
+        has_gap = any(each.is_gap_at(other.end.unix_ms, self.points[0].revision) for each in self.about.clock_errors)
         is_after = other.named_end.index < self.points[0].index and other.named_end.term < self.points[0].term
         is_after &= bool(other.points) and other.generation.began_ms < self.generation.began_ms
         return is_after and not has_gap and not other.has_run_beside(self)

@@ -23,9 +23,12 @@ class WrongClock(NamedTuple):
     """None: it was not measured."""
     until_ms: int = 0
     """As in `Measurement`."""
+    is_gap: bool = False
 
     @property
     def text(self) -> str:
+        if self.is_gap:
+            return "a rollback has lost writes of that time, which another generation can have (`actd backup list`)"
         if self.ahead_ms is None:
             return "no leader has compared its clock with the bucket's for the writes of that time"
         differs = f"{round(abs(self.ahead_ms) / 1000)} s {'ahead of' if self.ahead_ms > 0 else 'behind'}"
@@ -95,6 +98,8 @@ def without_note(history: History) -> list[Measurement]:
 def misleading(history: History, unix_ms: int, first: Point, last: Point) -> list[WrongClock]:
     clocks = wrong_clocks(measurements(history) + unmeasured(history) + without_note(history))
     found = [each for each in clocks if each.can_mislead(unix_ms, first, last)]
+    if history.about and any(each.is_gap_at(unix_ms, first.revision) for each in history.about.clock_errors):
+        found.insert(0, WrongClock(first, last, None, is_gap=True))
     return [each._replace(after=first, last=None) if 0 < each.until_ms <= unix_ms else each for each in found]
 
 

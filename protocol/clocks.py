@@ -27,7 +27,11 @@ class ClockError(NamedTuple):
     until_ms: int = 0
     """They were all made before this time; 0 if that is unknown."""
     from_ms: int = 0
-    """Unless it is 0, this is a gap instead: a rollback of the disks has lost the writes from then to `until_ms`."""
+    """Unless it is 0, this is a gap instead: a rollback has lost writes from then until the one after `last`."""
+
+    def is_gap_at(self, unix_ms: int, revision: int) -> bool:
+        """Return whether writes can be lost for a time at which the log has this revision."""
+        return 0 < self.from_ms < unix_ms and revision <= self.last
 
 
 class ClockCheck(NamedTuple):

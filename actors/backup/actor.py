@@ -297,8 +297,9 @@ class BackupActor:
         former = yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
-        gaps = yield from find_gaps(catalog, self._about.lineage, self._generation, former, self._read)
-        self._clock.gaps = gaps if self._stop_at is None else []  # to a deposed leader, all that is cut is foreign
+        gaps = yield from find_gaps(catalog, self._about.lineage, former, self._read)
+        if self._stop_at is None or self._is_only_voter:  # to a deposed leader, all that is cut is foreign
+            yield from self._clock.record_gaps(gaps, partial(self._read, self._end))
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
         self._clock.start(self._history(catalog), self._end, lambda: self._is_held)

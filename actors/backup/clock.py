@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
-from backup.catalog import NOWHERE, Catalog, History
+from backup.catalog import NOWHERE, About, Catalog, History
 from backup.clocks import errors_of, measurements, unmeasured
 from backup.entries import last_write
 from backup.names import Generation, LogFile, Measurement, Point
@@ -37,6 +37,9 @@ OFFSET_NOISE_MS: Final = 500
 POLL_MS: Final = 50
 CONFIRMING_MS: Final = 10_000
 LOOKS_PER_INTERVAL: Final = 10
+RECORDING_MS: Final = 5000
+
+Read = Callable[[Point], Task[LogRead]]
 
 
 class _Upload(NamedTuple):
@@ -47,41 +50,35 @@ class _Upload(NamedTuple):
     unknown: Measurement | None
 
 
-def find_gaps(
-    catalog: Catalog, lineage: Lineage, own: Generation, named: History, read: Callable[[Point], Task[LogRead]]
-) -> Task[list[ClockError]]:
-    """Return the new times for which another generation has other entries, as after a rollback.
+def find_gaps(catalog: Catalog, lineage: Lineage, named: History, read: Read) -> Task[list[ClockError]]:
+    """Return a gap if a relative has uploaded other entries since this log's last upload, as before a rollback.
 
-    Those of this timeline count, and the one that the log has `named`, unless a timeline has left it with its own gap;
-    and descendants of that one which it has not met.
-    One that has begun before the last upload of one of this log's own is a drill, and has lost no write.
+    Relatives have this timeline in their lineage, or the log has `named` them, and no timeline has left them since.
+    The gap ends with the next write, because the clock of a machine that was rolled back can have any time.
     """
-    found = [each for last in lineage[-1:] for each in catalog.of_timeline(last.id)]
+    found = [
+        each for each in catalog.with_data() if each.about and each.about.follows(About(lineage=lineage, keep_ms=0))
+    ]
     if named.points and not (named.about and set(named.about.lineage[-1:]).intersection(lineage[:-1])):
         found.append(named)
-    found += [each for each in catalog.with_data() if each.timelines_after(named) and not named.has_run_beside(each)]
-    reads: dict[History, LogRead] = {}
-    for history in found if any(each.generation != own for each in found) else ():
-        reads[history] = yield from read(history.named_end)
-    ours, gaps = [history for history, now in reads.items() if not now.is_foreign], []
-    for history, now in reads.items():
-        began_ms = history.generation.began_ms
-        if history in ours or any(each.generation.began_ms < began_ms < each.end.unix_ms for each in ours):
-            continue
+    ours, others = list[History](), list[History]()
+    for history in dict.fromkeys(found):
+        (others if (yield from read(history.named_end)).is_foreign else ours).append(history)
+    uploaded_ms, times_ms = max(map(_uploaded_ms, ours), default=-1), []
+    for history in [each for each in others if _uploaded_ms(each) > uploaded_ms]:
         points, shared, foreign = history.points, -1, len(history.points)
         while foreign - shared > 1:
             middle = (shared + foreign) // 2
             shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
-        earlier_ms = [each.end.unix_ms for each in ours if each.generation.began_ms < began_ms]
-        from_ms = max([1, *earlier_ms, history.latest_ms(points[shared]) if shared >= 0 else 0])
-        now_ms = now.unix_ms or own.began_ms
-        ended_ms = min(
-            history.named_end.unix_ms, max(history.stored_ms.values(), default=0)
-        )  # this clock can be behind
-        until_ms = max(now_ms if began_ms > own.began_ms else min(own.began_ms, now_ms), ended_ms)
-        if not any(0 < each.from_ms <= from_ms < each.until_ms for each in unpack_errors(now.clock_errors)):
-            gaps.append(ClockError(0, 1, 0, until_ms, from_ms))
-    return gaps
+        times_ms.append(history.latest_ms(points[shared]) if shared >= 0 else 0)
+    if not times_ms:
+        return []
+    from_ms = max(1, min(times_ms), *(each.latest_ms(each.end) for each in ours))
+    return [ClockError(0, max(Point(*(yield from read(NOWHERE)).end or NOWHERE).revision, 1), 0, 0, from_ms)]
+
+
+def _uploaded_ms(history: History) -> int:
+    return max([history.stored_ms[name] for name in history.ends], default=0)
 
 
 class Clock:
@@ -105,8 +102,7 @@ class Clock:
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
         """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
-        self.gaps: list[ClockError] = []
-        """Those of `find_gaps`, which the store is to have too."""
+        self._gaps: list[ClockError] = []
         self._inherited: tuple[int, Point] | None = None
         """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
@@ -154,6 +150,15 @@ class Clock:
         needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
         self._missing = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
 
+    def record_gaps(self, gaps: list[ClockError], read: Callable[[], Task[LogRead]]) -> Task[None]:
+        """Put them into the log before the next upload hides them from a successor, but wait only `RECORDING_MS`."""
+        self._gaps, until = gaps, self._tasks.now + RECORDING_MS
+        while gaps and self._tasks.now < until:
+            if set(known := unpack_errors((yield from read()).clock_errors)).issuperset(gaps):
+                return
+            self._tasks.tell_raft(RecordClocks(check=ClockCheck(pack_errors([*known, *gaps])).pack()))
+            yield 2 * POLL_MS
+
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
         self._generation, self._since, self._unnoted = history.generation, since, unmeasured(history)
@@ -174,7 +179,7 @@ class Clock:
         own = {each._replace(last=0) for each in errors}
         others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
         self._wanted = pack_errors(
-            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors, *self.gaps]
+            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors, *self._gaps]
         )
 
     def _keep_recording(self) -> Task[None]:

@@ -376,7 +376,7 @@ def has_open_gap(engine: Engine) -> bool:
 
 def is_in_gap(engine: Engine, revision: int, unix_ms: int) -> bool:
     """Return whether a restore, a recovery or a rollback can have lost writes that followed `revision` by this time."""
-    if any(0 < each.from_ms < unix_ms < each.until_ms for each in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b"")):
+    if any(each.is_gap_at(unix_ms, revision) for each in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b"")):
         return True
     gap = _doubt_from(engine, revision)
     if gap is None or gap.first != revision + 1 or not gap.after_ms < unix_ms < gap.until_ms:

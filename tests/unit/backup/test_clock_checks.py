@@ -2,10 +2,10 @@
 
 import random
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -15,19 +15,16 @@ from test_archive import HOUR_MS, World
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
 from actors.applier.reports import AppliedReports
-from actors.backup import actor as backup_actor
 from actors.backup.actor import BackupActor
-from actors.backup.clock import find_gaps
 from actors.raft.probes import SETTLE_MS
 from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground, Send
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import NOWHERE, ArchiveError, History, Target
+from backup.catalog import NOWHERE, About, ArchiveError, History, Target
 from backup.clocks import measurements
 from backup.names import Measurement, Point
 from backup.reading import check_clock
-from backup.replay import finish
 from commands.backup import _keep_doubts
 from config.backup import BackupConfig
 from config.cluster import RaftConfig
@@ -40,6 +37,7 @@ from protocol.errors import Corruption
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_backup import LogRead, ReadLog, RecordClocks
+from protocol.timeline import EMPTY_LINEAGE, Lineage
 from raft.configuration import Configuration
 from storage.etcd.requests import as_node
 from storage.mvcc.reads import _revision_at
@@ -65,6 +63,9 @@ class Node:
         self.made_ms: dict[int, int] = {}
         self._now = self._settled_at = 0
         self._config = BackupConfig(url="s3://scripted", interval=interval)
+        self.lineage: Lineage = ()
+        self.foreign: Point | None = None
+        """A point that the log contradicts."""
         self.hanging = ""
         """The task whose requests get no answer."""
         self.is_away = False
@@ -131,7 +132,9 @@ class Node:
             entries = () if message.after == NOWHERE else tuple(world.entries[message.after[0] :])
             read = LogRead(
                 entries=entries,
-                end=world.point if entries else None,
+                end=world.point if entries or message.after == NOWHERE else None,
+                is_foreign=message.after == self.foreign,
+                lineage=self.lineage,
                 applied=world.point.index,
                 commit=world.point.index,
                 generation=GENERATION.began_ms,
@@ -208,55 +211,34 @@ def test_clock_that_gains_is_noted_within_seconds() -> None:
     assert node.actor._clock.ahead_s
 
 
-@pytest.mark.parametrize("writes", [False, True])
-@pytest.mark.parametrize("has_common_file", [False, True])
-def test_no_time_is_answered_that_a_rollback_has_lost(*, writes: bool, has_common_file: bool) -> None:
+@pytest.mark.parametrize("error_ms", [0, -20_000, YEAR_MS])
+@pytest.mark.parametrize("relative", ["same timeline", "descendant", "drill beside its writes", "stranger"])
+def test_no_time_is_answered_at_which_only_a_relative_has_written(relative: str, error_ms: int) -> None:
     node = Node()
+    world = node.world
+    node.lineage = lineage = (EMPTY_LINEAGE[0].named(1, 1),)
     node.boot(0)
-    revisions = node.run(30)
-    earlier = node.world.history()
-    earlier.named_end = earlier.end._replace(index=999, revision=999)
-    earlier.points.append(earlier.named_end)
-
-    node._answer(RecordClocks(check=ClockCheck(pack_errors([ClockError(0, 1, 5000)])).pack()))
-
-    def returning(result: object) -> Iterator[object]:
-        yield from ()
-        return result
-
-    def read(point: Point) -> Iterator[object]:
-        is_foreign = point == earlier.named_end or not has_common_file
-        return returning(Mock(is_foreign=is_foreign, unix_ms=node.true_ms, clock_errors=node.world.store.clock_errors))
-
-    later = []
-    for _ in range(2):
-        node.boot(0)
-        catalog, own = Mock(of_timeline=lambda _id: [earlier], with_data=list), GENERATION._replace(began_ms=10**14)
-        gaps = finish(find_gaps(catalog, (Mock(),), own, earlier, read))
-        with patch.object(backup_actor, "find_gaps", lambda *_, found=gaps: returning(found)):
-            later += node.run(20, writes=writes)
-    assert len(unpack_errors(node.world.store.clock_errors)) == 2, "an earlier error stays"
-    answers = [node.in_history(each) for each in (revisions[1], revisions[-1], *later)]
-    assert answers == [revisions[1] if has_common_file else None, None, *later]
-
-
-@pytest.mark.parametrize(
-    ("other_ms", "is_named", "gap"),
-    [(-1, True, True), (-1, False, False), (HOUR_MS, False, True), (1, False, False)],
-    ids=["named before an upgrade", "of another timeline", "later, while it was down", "later, while it has written"],
-)
-def test_which_other_generations_make_a_gap(other_ms: int, *, is_named: bool, gap: bool) -> None:
-    own = World().history()
-    other = History(GENERATION._replace(began_ms=GENERATION.began_ms + other_ms), [])
-    other.named_end = own.end._replace(index=999)
-    other.points = [other.named_end]
-
-    def read(point: Point) -> Iterator[object]:
-        yield from ()
-        return Mock(is_foreign=point == other.named_end, unix_ms=own.end.unix_ms + 2 * HOUR_MS, clock_errors=b"")
-
-    catalog = Mock(of_timeline=lambda _id: [own, other] if other_ms > 0 else [own], with_data=list)
-    assert bool(finish(find_gaps(catalog, (Mock(),), GENERATION, other if is_named else own, read))) == gap
+    before = node.run(30)
+    node.run(700, writes=False)
+    node.stop()
+    stranger = (EMPTY_LINEAGE[0].named(2, 1),)
+    about = About(keep_ms=1, lineage={"descendant": lineage + stranger, "stranger": stranger}.get(relative, lineage))
+    other, node.foreign = GENERATION._replace(began_ms=node.true_ms), world.point._replace(term=99)
+    node.true_ms += 60_000
+    world.archive.write_about(History(other, []), about)
+    world.archive.write_log(other, [world.entries[-1]._replace(term=99)], node.foreign)
+    node.made_ms[0] = node.true_ms
+    if relative.startswith("drill"):
+        world.bucket.stored_ms |= {name: 1 for name in world.bucket if name.startswith(other.folder)}
+    node.boot(error_ms)
+    node.run(5, writes=False)
+    node.boot(0)
+    after = node.run(30)
+    is_lost = relative in ("same timeline", "descendant")
+    assert len([each for each in unpack_errors(world.store.clock_errors) if each.from_ms]) == is_lost
+    if is_lost or not error_ms:
+        assert (node.in_history(0), node.in_backup(0)) == (None if is_lost else before[-1],) * 2
+    assert node.exact([before[1], after[2]]) == [before[1], after[2]]
 
 
 @pytest.mark.parametrize("shares_clock", [False, True], ids=["measured", "taken back"])
