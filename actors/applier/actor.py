@@ -219,6 +219,7 @@ class ApplierActor:
         )
         self._scrub.on_wrong_size = self._correct_size
         self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms, self._errors)
+        self._predecessor.is_scrubbed = lambda: not interval_ms or bool(self._scrub.finished_unix_ms)
         self._hash_checks.on_inconsistent = self._predecessor.note_only_witness  # such a copy is never verified
         self._inbox = Inbox()
         self._unserved: deque[tuple[ServeReads, Millis]] = deque()
@@ -501,6 +502,8 @@ class ApplierActor:
         else:
             store.note_source(message.sender)
         self._use(store)
+        if store.version < V0_4:
+            self._scrub.begin(self._scheduler.now)
         installed = SnapshotInstalled(
             index=store.applied,
             revision=Revision(store.revision),
@@ -518,9 +521,7 @@ class ApplierActor:
 
     def _is_witness(self, source: MemberId) -> bool:
         store = self.store
-        if store is None or (store.is_copy and store.origin == source):
-            return False
-        return store.version >= V0_4 and store.revision > 1
+        return store is not None and store.revision > 1 and not (store.is_copy and store.origin == source)
 
     def _is_unshared(self, stage: str) -> bool:
         """Whether the store has writes that the snapshot lacks, because that is of older copies with a quorum."""

@@ -24,6 +24,7 @@ from protocol.messages.raft_applier import DirectoryBound
 from protocol.terms import contradict
 from protocol.timeline import History, Relation, compare, is_one_log, may_be_same, unpack_lineage
 from protocol.types import Index
+from protocol.versions import V0_4
 from storage.auth.store import AuthStore
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine, SliceBudget
@@ -87,6 +88,8 @@ class Predecessor:
         self._open_for_reading = open_for_reading
         self._unix_ms = unix_ms
         self._slices: Generator[list[Effect]] | None = None
+        self.is_scrubbed: Callable[[], bool] = lambda: True
+        """Whether all blocks of the copy are read. At cluster version 0.3 its receiver may not have had the time."""
         self._is_only_witness = False
         self._is_early = self._was_early = False
         """It is compared for a dispute, ahead of its turn. That marks the old store, and ends nothing."""
@@ -114,14 +117,14 @@ class Predecessor:
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before."""
-        # The old store is about as large as this one. If its room ends a shortage, it goes before any report.
-        if -(size := store.state().size) < spare_bytes <= margin_bytes(size):
+        if spare_bytes <= margin_bytes(store.state().size):  # the old store goes before the alarm NOSPACE hears of it
             with suppress(DiskFailed):
                 for folder in filter(self._awaits, behind_folders(self._disk)):
                     self._compare_at_once(folder, store.engine)
                 delete_behind(self._disk)
         folder = self._folder()
-        store.is_unconfirmed = bool(folder) or self._is_held()
+        # At cluster version 0.3 nothing would confirm it before the rise, when several members would refuse at once.
+        store.is_unconfirmed = (bool(folder) and (store.is_copy or not self._was_behind(folder))) or self._is_held()
         self._plan(store)
         if folder and (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
             self.note_only_witness()  # after a recovery all other stores are copies of one
@@ -194,7 +197,9 @@ class Predecessor:
         if (awaited := self._awaited) and store.term == awaited.term and store.applied < awaited.index:
             return self._verify is not None or self._is_bound(store.applied)
         is_due = self._is_only_witness or self._is_early or not store.is_copy
-        return self._slices is not None and store.applied > 0 and is_due
+        return (
+            self._slices is not None and store.applied > 0 and is_due and (store.version >= V0_4 or self.is_scrubbed())
+        )
 
     def advance(self, store: MvccStore) -> list[Effect]:
         assert self._slices is not None, "it has work"

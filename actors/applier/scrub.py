@@ -82,9 +82,14 @@ class Scrub:
 
     def note_full(self, is_full: bool, now: Millis) -> None:
         """Count the store once when it is first said to be full: a wrong size would raise the alarm again and again."""
-        if is_full and not (self._has_been_full or self._name) and self._timer.due is not None:
-            self._timer.set(now)
+        if is_full and not self._has_been_full:
+            self.begin(now)
         self._has_been_full |= is_full
+
+    def begin(self, now: Millis) -> None:
+        """Scrub now, unless one runs, or they have ended."""
+        if not self._name and self._timer.due is not None:
+            self._timer.set(now)
 
     def _answer(self, *, has_failed: bool) -> list[Effect]:
         is_awaited, self._is_awaited = self._is_awaited, False

@@ -290,7 +290,8 @@ def test_store_whose_room_is_needed_is_compared_first_and_holds_only_that_copy(t
     (tmp_path / STAGE_DIR).mkdir()
     opener = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
     predecessor = Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics()))
-    with closing((copy := store_with(tmp_path, "store", [put("last", value)])).engine):
+    copy = store_with(tmp_path, "store", [put("last", value)])
+    with closing(copy.engine), patch.object(MvccStore, "is_copy", True):
         predecessor.store_opened(copy, 0)
         predecessor.note_only_witness()
     assert (tmp_path / KEPT).exists() == copy.is_unconfirmed == (value == "900")
@@ -298,6 +299,17 @@ def test_store_whose_room_is_needed_is_compared_first_and_holds_only_that_copy(t
         assert ("the present one agrees" in compare(tmp_path, copy)) == (value == "900")
         predecessor.cancel()
         assert predecessor.confirm(copy, lambda: [Mock()])
+
+
+def test_at_version_0_3_the_old_store_stays_until_the_copy_is_scrubbed(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    (tmp_path / KEPT / BEHIND_FILE).touch()
+    predecessor = Predecessor(PosixDisk(tmp_path), Mock(), lambda: 0, InternalErrors(ActorMetrics()))
+    copy = Mock(version=3, is_copy=False, applied=1, state=lambda: Mock(size=0))
+    predecessor.store_opened(copy, UNLIMITED_BYTES)
+    for is_scrubbed in (False, True):
+        predecessor.is_scrubbed = Mock(return_value=is_scrubbed)
+        assert (predecessor.has_work(copy), copy.is_unconfirmed) == (is_scrubbed, False)
 
 
 def test_folder_of_a_repair_is_compared_although_a_snapshot_has_come_since(tmp_path: Path) -> None:
