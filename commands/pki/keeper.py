@@ -26,7 +26,7 @@ from pydantic import ValidationError
 from setproctitle import setproctitle
 
 import actd
-from actd.ctl.user_names import claim_name
+from actd.ctl.user_names import check_not_made_again, claim_name
 from actors.links.sockets import bind_tcp
 from actors.supervisor.process import EXIT_FAILED, die_with_parent, run_in_child_process
 from actors.tls.contexts import common_name_of, load_revocation_lists
@@ -381,6 +381,10 @@ class Keeper:
         with self._node.client(CALL_S_MAX) as client:
             if user not in client.auth.users():
                 return port.Reply(refusal=f"the user {user} was deleted")
+            try:
+                check_not_made_again(client, user)
+            except actd.RequestRefused as error:
+                return port.Reply(refusal=str(error))
             members = client.members()
         certificate = issue_for_request(signer.pair, request.signing_request, user, authorities.lifetime_s / DAY_S)
         fields = {"serial": f"{certificate.serial_number:x}", "until": f"{certificate.not_valid_after_utc}"}

@@ -392,6 +392,9 @@ def test_renewal_and_rotation_fail_no_request(machines: Machines, tmp_path: Path
     with machines.nodes[0].client(WAIT_S) as client:
         client.auth.user_delete("load")
     assert "the user load was deleted" in command(renew.app, str(renewing.path), status=2)
+    with machines.nodes[0].client(WAIT_S) as client:
+        client.auth.user_add("load", no_password=True)
+    assert "deleted and made again" in command(renew.app, str(renewing.path), status=2)
     command(rotate.app, "clients", "--grace=0s", machines.recipients(), directory)
     assert all(len(set(node.authorities().generations.values())) == 1 for node in machines.nodes), "both are replaced"
     shutil.copy(machines.nodes[0].root.ca, stale.ca)
