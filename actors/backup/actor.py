@@ -297,6 +297,8 @@ class BackupActor:
         former = yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
+        if self._config.restore_at_start:
+            self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)
         gaps = yield from find_gaps(catalog, self._about.lineage, former, self._read)
         if self._stop_at is None or self._is_only_voter:  # to a deposed leader, all that is cut is foreign
             yield from self._clock.record_gaps(gaps, partial(self._read, self._end))
@@ -304,8 +306,6 @@ class BackupActor:
         self._tasks.add("watch", self._keep_watch(), self._now)
         self._clock.start(self._history(catalog), self._end, lambda: self._is_held)
         self._quiet_since = self._listed_at = self._now
-        if self._config.restore_at_start:
-            self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)
         entries: list[Entry] = []
         last, has_writes, write_at = self._end, False, self._now
         while True:

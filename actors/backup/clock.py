@@ -23,7 +23,7 @@ from protocol.clocks import ClockCheck, ClockError, ended, pack_errors, unpack_e
 from protocol.entries import STEP_MS_MAX, Entry, has_jumped_time, time_of
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead, RecordClocks
-from protocol.timeline import Lineage
+from protocol.timeline import Lineage, Origin
 from protocol.types import ClusterId
 from storage.mvcc.stamps import JUMP_MS
 
@@ -53,32 +53,45 @@ class _Upload(NamedTuple):
 def find_gaps(catalog: Catalog, lineage: Lineage, named: History, read: Read) -> Task[list[ClockError]]:
     """Return a gap if a relative has uploaded other entries since this log's last upload, as before a rollback.
 
-    Relatives have this timeline in their lineage, or the log has `named` them, and no timeline has left them since.
-    The gap ends with the next write, because the clock of a machine that was rolled back can have any time.
+    Relatives have this timeline in their lineage, were recovered into it, or the log has `named` them. A note of
+    late writes that this log lacks counts too. The gap ends with the next write, because the clock of a machine that
+    was rolled back can have any time.
     """
-    found = [
-        each for each in catalog.with_data() if each.about and each.about.follows(About(lineage=lineage, keep_ms=0))
-    ]
-    if named.points and not (named.about and set(named.about.lineage[-1:]).intersection(lineage[:-1])):
-        found.append(named)
-    ours, others = list[History](), list[History]()
-    for history in dict.fromkeys(found):
+    own = About(lineage=lineage, keep_ms=0)
+    found = [each for each in catalog.with_data() if each.about and each.about.follows(own)]
+    descendants = [each for each in found if each.about and not own.follows(each.about)]  # they can have a new log
+    if lineage[1:] and lineage[-1].origin in (Origin.RECOVERY, Origin.FORCE):  # its own gap ends by its own clock
+        found += catalog.of_timeline(lineage[-2].id)
+    ours, others = list[History](), list(descendants)
+    for history in [each for each in dict.fromkeys([*found, named]) if each.points and each not in descendants]:
         (others if (yield from read(history.named_end)).is_foreign else ours).append(history)
-    uploaded_ms, times_ms = max(map(_uploaded_ms, ours), default=-1), []
-    for history in [each for each in others if _uploaded_ms(each) > uploaded_ms]:
-        points, shared, foreign = history.points, -1, len(history.points)
+    ran_ms, times_ms = max(map(_last_run_ms, ours), default=-1), []
+    ended_ms = max([each.latest_ms(each.end) for each in ours], default=0)
+    for history in others:
+        is_unmet = history.end.unix_ms > ended_ms and not any(each.has_run_beside(history) for each in ours)
+        if not (is_unmet or _last_run_ms(history) > ran_ms):  # a copy of the bucket has other dates
+            continue
+        points, shared, foreign = history.points, -1, 0 if history in descendants else len(history.points)
         while foreign - shared > 1:
             middle = (shared + foreign) // 2
             shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
         times_ms.append(history.latest_ms(points[shared]) if shared >= 0 else 0)
-    if not times_ms:
+    late = max([note.number for each in ours if each is named for note in each.notes("late")], default=0)
+    if not (times_ms or late > named.end.index):
         return []
-    from_ms = max(1, min(times_ms), *(each.latest_ms(each.end) for each in ours))
-    return [ClockError(0, max(Point(*(yield from read(NOWHERE)).end or NOWHERE).revision, 1), 0, 0, from_ms)]
+    now = yield from read(NOWHERE)
+    ahead_ms = max([0, *(each.ahead_ms or 0 for history in (*ours, *others) for each in measurements(history))])
+    from_ms = max(1, max(min(times_ms, default=0), ended_ms) - ahead_ms)
+    gap = ClockError(0, max(Point(*now.end or NOWHERE).revision, 1), 0, 0, from_ms)
+    return [gap] if times_ms or late > now.commit else []
 
 
-def _uploaded_ms(history: History) -> int:
-    return max([history.stored_ms[name] for name in history.ends], default=0)
+def _last_run_ms(history: History) -> int:
+    """Return when the bucket has stored its last entries or its last note. Only those files are known to be valid."""
+    names = [name for name, end in history.ends.items() if end == history.end]
+    return max(
+        [history.stored_ms[name] for name in (*names, *(note.name for note in history.notes("about")[-1:]))], default=0
+    )
 
 
 class Clock:

@@ -230,6 +230,9 @@ def test_no_time_is_answered_at_which_only_a_relative_has_written(relative: str,
     node.made_ms[0] = node.true_ms
     if relative.startswith("drill"):
         world.bucket.stored_ms |= {name: 1 for name in world.bucket if name.startswith(other.folder)}
+    else:  # an added file shows nothing
+        log = world.history().logs[0]
+        world.bucket.put(f"{log.name.rsplit('-', 2)[0]}-4-00000000.zst", b"junk")
     node.boot(error_ms)
     node.run(5, writes=False)
     node.boot(0)
@@ -239,6 +242,21 @@ def test_no_time_is_answered_at_which_only_a_relative_has_written(relative: str,
     if is_lost or not error_ms:
         assert (node.in_history(0), node.in_backup(0)) == (None if is_lost else before[-1],) * 2
     assert node.exact([before[1], after[2]]) == [before[1], after[2]]
+
+
+@pytest.mark.parametrize("beyond", [0, 9])
+def test_note_of_late_writes_that_the_log_lacks_is_a_gap(beyond: int) -> None:
+    node = Node()
+    node.boot(0)
+    node.run(10)
+    node.is_away = True
+    revision = node.run(5)[-1]
+    node.world.archive.write_note(GENERATION, "late", node.world.point.index + beyond)
+    node.is_away = False
+    node.boot(0)
+    node.run(10)
+    assert any(each.from_ms for each in unpack_errors(node.world.store.clock_errors)) == bool(beyond)
+    assert not (beyond and node.in_history(revision))
 
 
 @pytest.mark.parametrize("shares_clock", [False, True], ids=["measured", "taken back"])
