@@ -212,8 +212,7 @@ class ApplierActor:
         """The store is damaged, and not in use any more."""
         self._is_store_empty = False
         interval_ms = 0 if open_checkpoint is None else config.storage.scrub_interval_ms
-        self._unix_ms = unix_ms
-        self._open_checkpoint = open_checkpoint or open_engine
+        self._unix_ms, self._open_checkpoint = unix_ms, open_checkpoint or open_engine
         self._scrub = Scrub(
             interval_ms, Timer(scheduler, self._advance_scrub), disk, self._checkpoints, self._open_checkpoint, unix_ms
         )

@@ -150,7 +150,11 @@ class Machine:
     def read(self, key: bytes) -> bytes:
         body = rpc.RangeRequest(key=key, serializable=True).SerializeToString()
         data = encode_batch(Origin(MemberId(2), Incarnation(1), 1), [101, body])
+        before = len(self.received)
         self.deliver(self.applier, raft_applier.ServeReads(batch_number=1, data=data))
+        while not any(isinstance(each, gateway_applier.ReadsServed) for each in self.received[before:]):
+            assert self.applier.deadline == 0, "it waits for its turn beside the comparison with the old store"
+            self.perform(self.applier, [*self.applier.wake(Millis(0)), *self.applier.end_turn(Millis(0))])
         code, answer = self.last(gateway_applier.ReadsServed).results[0]
         assert code == 0, f"the read failed with {code}"
         return answer

@@ -1049,10 +1049,10 @@ def test_undecided_difference_outlives_its_store(node: Node, crashes: bool) -> N
 
 
 @pytest.mark.parametrize("spare_bytes", [-1 << 30, 0, 1 << 30])
-def test_lagging_store_is_kept_unless_that_alone_raises_the_alarm(node: Node, spare_bytes: int) -> None:
+def test_lagging_store_is_kept_unless_its_room_is_needed(node: Node, spare_bytes: int) -> None:
     node.actor.spare_bytes = lambda _headroom_bytes: spare_bytes
     node.turn(stage_own_store(node))
-    assert (node.root / "damaged.1").exists() == bool(spare_bytes)
+    assert (node.root / "damaged.1").exists() == (spare_bytes > 0)
 
 
 def test_store_without_its_file_current_is_damaged(node: Node) -> None:
