@@ -502,6 +502,8 @@ class BackupActor:
         is_own &= bool(read.generation) and not history.is_forked and not self._has_met_clone
         for end in dict.fromkeys((history.end, history.named_end)):
             is_own = is_own and not (yield from self._read(end)).is_foreign
+        if is_own and not history.is_in_use:
+            self._on_vanished()
         has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
         is_own &= not (has_moved or read.is_copy)  # an only voter that can be a drill
         for log in history.covered():  # a clone's file that the next tidying would delete
@@ -512,8 +514,6 @@ class BackupActor:
             # A copy can be ahead of the log files.
             self._spans, self._end = history.spans, history.logs[-1].last if history.logs else history.end
             self._resumed, self._last = self._end.index, history.end
-            if not history.is_in_use:
-                self._on_vanished()
             # The next leader may have the old recipients again, and must not trust a log that is for these.
             ask = partial(self._archive.write_note, self._generation, "wanted", self._unix_ms, may_be_old=True)
             is_rekeyed = bool(history.copies) and history.recipients != self._archive.recipients
