@@ -495,7 +495,9 @@ def test_start_refuses_keys_that_are_older_than_the_data_of_its_takeover(tmp_pat
         subprocess.run(restoring, check=True)
         started = machines.run(0, "start")
         wait_until(lambda: started.poll() is not None, WAIT_S, lambda: started.log)
-        assert "older than this node's data" in started.log
+        # The keeper can notice it first, while the takeover still runs.
+        assert "older than this node's data" in started.log or "keys that a rotation has ended" in started.log
+        assert "ready to serve" not in started.log
     finally:
         machines.kill()
 
