@@ -165,6 +165,7 @@ def _await_repairs(world: World, damage: DamageInjector, *, must_recover: bool) 
         if world.now_us - began_us > time_limit_us(world, LIVE_WITHIN_TIMEOUTS):
             states = {node.name: (f"{node.member:x}", damage.is_whole(node)) for node in world.nodes}
             raise SimulationFailed("full tolerance returns", f"machines {states}, members {last}")
+        damage.remove_outrun_stores()
         world.run_until(world.now_us + timeout_us // 2)
 
 
