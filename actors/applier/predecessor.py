@@ -118,7 +118,7 @@ class Predecessor:
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before."""
         if spare_bytes <= margin_bytes(store.state().size):  # the old store goes before the alarm NOSPACE hears of it
-            with suppress(DiskFailed):
+            with suppress(DiskFailed, Corruption):  # it can be the copy's, so the planned comparison decides
                 for folder in filter(self._awaits, behind_folders(self._disk)):
                     self._compare_at_once(folder, store.engine)
                 delete_behind(self._disk)
@@ -131,7 +131,7 @@ class Predecessor:
 
     def _compare_at_once(self, folder: str, copy: Engine) -> None:
         """Mark the store of `folder` if it contradicts the copy. Nothing is applied meanwhile."""
-        with suppress(Corruption), closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old, classifying(old):
+        with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old, classifying(old):
             slices = _first_contradiction(old, copy, is_marked=False)
             try:
                 while True:

@@ -17,7 +17,7 @@ from backup.replay import begin_new_cluster
 from config.cluster import StorageConfig
 from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind, LogPosition, with_time
-from protocol.errors import DiskFailed
+from protocol.errors import Corruption, DiskFailed
 from protocol.messages.raft_applier import DirectoryBound
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.timeline import EMPTY_LINEAGE, Times, branched
@@ -299,6 +299,18 @@ def test_store_whose_room_is_needed_is_compared_first_and_holds_only_that_copy(t
         assert ("the present one agrees" in compare(tmp_path, copy)) == (value == "900")
         predecessor.cancel()
         assert predecessor.confirm(copy, lambda: [Mock()])
+
+
+def test_store_whose_room_is_needed_stays_if_the_copy_cannot_be_read(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    (tmp_path / KEPT / BEHIND_FILE).touch()
+    (tmp_path / STAGE_DIR).mkdir()
+    opener = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    predecessor = Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics()))
+    engine = Mock(get=Mock(side_effect=Corruption("a block has a wrong checksum")))
+    predecessor.store_opened(Mock(engine=engine, state=lambda: Mock(size=0)), 0)
+    assert engine.get.called
+    assert (tmp_path / KEPT / "store").exists()
 
 
 def test_at_version_0_3_the_old_store_stays_until_the_copy_is_scrubbed(tmp_path: Path) -> None:
