@@ -57,9 +57,9 @@ def _can_be_slow(call: Call) -> bool:
     return call.reads > 0
 
 
-def _weight_us(call: Call) -> float:
+def _weight_us(call: Call, discount: float = 1.0) -> float:
     """Return the part of a full batch that a call takes, by its time, number or size."""
-    return max(call.cost.us, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
+    return max(call.cost.us / discount, TURN_US / COMMANDS_PER_BATCH_MAX, TURN_US * len(call.request) / BATCH_BYTES_MAX)
 
 
 def is_slow(cost: Cost) -> bool:
@@ -327,10 +327,11 @@ class Admission:
             self.backlog.popleft()
         self.drop(call)
 
-    def take_sparse(self, room_us: float, now: Millis, *, passes_slow: bool) -> list[Call]:
+    def take_sparse(self, room_us: float, discount: float, now: Millis, *, passes_slow: bool) -> list[Call]:
         """Remove the calls of small holders that fit into `room_us`, which pass a full window, as in RFC 8290.
 
         If other members fill the log, the window is a single batch, and each holder's turn takes a round trip.
+        Their time is divided by `discount`.
         """
         taken: list[Call] = []
         while self.arrivals:
@@ -339,13 +340,13 @@ class Admission:
             own, rivals = self.backlog.standing_of(holder.path)
             if (
                 (rivals == 1 and not passes_slow)
-                or _weight_us(call) > TURN_US
+                or _weight_us(call, discount) > TURN_US
                 or self.is_too_late(call, now)
                 or not self._is_small(own, rivals, call.cost)
             ):
                 del self.arrivals[holder]
                 continue
-            room_us -= _weight_us(call)
+            room_us -= _weight_us(call, discount)
             if room_us < 0:
                 break
             self.arrivals.move_to_end(holder)

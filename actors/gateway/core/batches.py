@@ -297,7 +297,10 @@ class Batcher:
         return False
 
     def _send_sparse(self, now: Millis) -> None:
-        """Such batches together have the work of a full one. Each counts as a tenth at least, for its messages."""
+        """Such batches together have the work of a full one, or a tenth of the work in flight if that is more.
+
+        Each counts as a tenth of that at least, for its messages.
+        """
         self._hold_arrived()
         if not self.admission.arrivals or self.unanswered_bytes > self._bytes_max:
             return
@@ -308,9 +311,10 @@ class Batcher:
         for holder in self._blocked:
             self.admission.arrivals.pop(holder, None)
         room_us = min(room_us, TURN_US * self._calls_max / COMMANDS_PER_BATCH_MAX)
-        if calls := self.admission.take_sparse(room_us, now, passes_slow=has_slow):
+        discount = max(1.0, self._inflight_us / 10 / TURN_US)
+        if calls := self.admission.take_sparse(room_us, discount, now, passes_slow=has_slow):
             batch = self._numbers.new_batch(calls, now)
-            batch.cost_us, batch.sparse_us = 0.0, max(batch.cost_us, TURN_US / 10)
+            batch.cost_us, batch.sparse_us = 0.0, max(batch.cost_us / discount, TURN_US / 10)
             self._launch(batch)
 
     def _launch(self, batch: Batch) -> None:

@@ -478,6 +478,17 @@ def test_small_write_passes_a_slow_one_unless_that_would_then_count_as_a_duplica
     assert modest.codes == {OK: 1}
 
 
+def test_modest_call_of_over_a_turn_does_not_wait_for_a_round_of_far_costlier_ones() -> None:
+    member, modest = Member(), Client("modest", 1, 20_000)
+    floods = [Client(f"flood {number}", 4, 400_000) for number in range(5)]
+    for client in (modest, *floods):  # so that the costs are known
+        member.call(client)
+        member.run(2000)
+    member.run(10_000, *floods, modest)
+    assert set(modest.codes) == {OK}
+    assert max(modest.latencies_ms[OK]) < 500
+
+
 def test_ordered_connection_has_one_batch_on_its_way_and_the_next_one_grows() -> None:
     member, client = Member(commit_ms=150), Client("pipeline", 200, 10)
     client.holder.has_one_queue = True
