@@ -323,6 +323,10 @@ def _read_revision(body: bytes) -> int:
     if found.revision is not None:
         return found.revision
     first, last = found.between or (0, 0)
+    if found.is_gap:
+        reason = "a restore, a recovery or a rollback can have lost writes of that time"
+        remedy = f"revision {first} is from before it, and `actdctl backup list` shows whether a backup has them"
+        raise DoubtfulTime(first, last, f"{reason}; {remedy}")
     if not found.by_cluster:
         raise DoubtfulTime(first, last)
     reason = "no leader has compared its clock with that of the backup's bucket"

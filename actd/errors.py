@@ -64,7 +64,7 @@ class DoubtfulTime(RequestRefused):
     """
 
     def __init__(self, first: int, last: int, text: str = "") -> None:
-        reason = "the cluster's time was doubtful then, or a restore or recovery has left a gap"
+        reason = "the cluster's time was doubtful then"
         behind = "this read-only copy may still lack writes of that time; ask its source, or give a revision"
         remedy = f"give a revision. It is one from {first} to {last}"
         super().__init__(text or (f"{reason}; {remedy}" if last else behind))

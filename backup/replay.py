@@ -420,7 +420,7 @@ class _Stop:
             )
         if is_in_gap(store.engine, store.revision, wanted_ms):
             raise ArchiveError(
-                "writes may be missing for that time, because the cluster was restored or recovered; "
+                "writes may be missing for that time, because the cluster was restored, recovered or rolled back; "
                 "`actd backup list` shows whether an earlier --generation has it"
             )
         if not is_sure:

@@ -36,6 +36,8 @@ class RevisionAt(Document):
     revision: int | None = None
     between: tuple[int, int] | None = None
     """The second is 0 if a read-only copy may not have that revision yet."""
+    is_gap: bool = False
+    """Writes of that time can be lost, so that no revision of this cluster need be the right one."""
     by_cluster: int = 0
     """Unless it is 0, only the backup's bucket casts doubt on this revision."""
     ahead_ms: int = 0

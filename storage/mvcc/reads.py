@@ -52,7 +52,7 @@ from storage.mvcc.records import (
     request_bounds,
 )
 from storage.mvcc.sizes import SizesRequest, sizes_slices
-from storage.mvcc.stamps import contradictions, revisions_at
+from storage.mvcc.stamps import contradictions, is_in_gap, revisions_at
 from storage.mvcc.status import StatusFields, status_body
 from storage.mvcc.store import MvccStore
 from storage.mvcc.txn import is_serializable
@@ -317,7 +317,7 @@ def _revision_at(store: MvccStore, time: Time) -> RevisionAt:
     ]
     between = min([first, *[each.after for each in errors]]), last and max([last, *[each.last for each in errors]])
     if first != last:
-        return RevisionAt(between=between)
+        return RevisionAt(between=between, is_gap=is_in_gap(store.engine, first, time.unix_ms))
     return (
         RevisionAt(between=between, by_cluster=last, ahead_ms=errors[0].ahead_ms)
         if errors

@@ -14,7 +14,7 @@ from test_archive import HOUR_MS, World
 
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
-from actors.applier.reports import AppliedReports
+from actors.applier.reports import AppliedReports, last_rollback
 from actors.backup.actor import BackupActor
 from actors.raft.probes import SETTLE_MS
 from actors.runtime.actor import Source
@@ -256,7 +256,10 @@ def test_note_of_late_writes_that_the_log_lacks_is_a_gap(beyond: int) -> None:
     node.boot(0)
     node.run(10)
     assert any(each.from_ms for each in unpack_errors(node.world.store.clock_errors)) == bool(beyond)
-    assert not (beyond and node.in_history(revision))
+    assert (last_rollback(node.world.store) is not None) == bool(beyond)
+    if beyond:
+        with pytest.raises(DoubtfulTime, match="can have lost writes"):
+            _read_revision(encode(_revision_at(node.world.store, Time(unix_ms=node.made_ms[revision] + 2500))))
 
 
 @pytest.mark.parametrize("shares_clock", [False, True], ids=["measured", "taken back"])
