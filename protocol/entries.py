@@ -253,6 +253,8 @@ class MemberHash(NamedTuple):
     """The member of whose store this member's is an unverified copy, or itself. Unknown before cluster version 0.4."""
     is_complete: bool = False
     """The check covers the whole history."""
+    kin: int = 0
+    """Stores that have the same one, other than 0, are copies from before cluster version 0.4."""
 
 
 def encode_hash_check(revisions: int | None) -> bytes:
@@ -284,7 +286,7 @@ def decode_member_hash(data: bytes) -> MemberHash:
     Raises:
         Corruption: as `decode_hash_check`.
     """
-    return MemberHash(*_fields(data, (int, int, int), (int, int, int, int, bool)))
+    return MemberHash(*_fields(data, (int, int, int), (int, int, int, int, bool, int)))
 
 
 def _fields(data: bytes, of_first: tuple[type, ...], of_second: tuple[type, ...]) -> list[Any]:

@@ -43,6 +43,10 @@ class FlagNode:
         self._environment.update(environment or {})
         self.process: Process | None = None
 
+    def use_release(self, tree: Path | None) -> None:
+        """From the next start on, run the sources of release 0.3 in `tree`, or else this checkout."""
+        self._command = ("env", f"--chdir={tree}", sys.executable, "-m", "tools.actd") if tree else (ACTD,)
+
     def start(self) -> None:
         command = [*self._command, *self.arguments]
         self.process = Process(command, self.log_file, cwd=self.directory, environment=self._environment)

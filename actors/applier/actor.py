@@ -575,6 +575,8 @@ class ApplierActor:
             return self._lose_store(Damage.DIFFERS, reason)
         if message.result == "doubted":
             self._predecessor.note_dispute()
+        if message.result == "agreed" and store.kin and not store.is_copy:
+            store.verified()
         if message.result in ("doubted", "decided", "agreed"):
             return self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT))
         if message.witnesses < 2:

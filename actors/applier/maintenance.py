@@ -281,7 +281,8 @@ class HashChecks:
         try:
             next(self._slices)
         except StopIteration as stop:
-            found = MemberHash(self._check.number, self._member, stop.value, store.origin, self._check.is_complete)
+            number, is_complete = self._check.number, self._check.is_complete
+            found = MemberHash(number, self._member, stop.value, store.origin, is_complete, store.kin)
             computed = HashComputed(
                 hash=found, is_unagreed=self._damage.is_unagreed, spans_ahead=self._walk.spans_ahead
             )

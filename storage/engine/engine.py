@@ -178,6 +178,10 @@ class Engine(Protocol):
         """Return the approximate size of the store on disk."""
         ...
 
+    def database_id(self) -> int:
+        """Return a random number below 2**63 that a store shares with all its copies; 0 if it has none."""
+        ...
+
     def close(self) -> None:
         """Flush and close. The engine cannot be used afterwards."""
         ...

@@ -20,6 +20,7 @@ from operator import itemgetter
 from pathlib import Path
 from time import perf_counter, sleep
 from typing import Any, Final
+from uuid import UUID
 
 from rocksdict import (
     AccessType,
@@ -350,6 +351,12 @@ class RocksEngine:
     def disk_bytes(self) -> int:
         """Return the size of table files and memtables."""
         return self._count("total-sst-files-size") + self._count("cur-size-all-mem-tables")
+
+    def database_id(self) -> int:
+        """RocksDB writes this file at each opening, from the manifest, which a checkpoint has too."""
+        with suppress(OSError, ValueError):
+            return UUID((self._root / self._path / "IDENTITY").read_text().strip()).int % (1 << 63)
+        return 0
 
     def _count(self, name: str) -> int:
         count = self._db.property_int_value(f"rocksdb.{name}")

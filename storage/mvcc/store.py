@@ -103,10 +103,13 @@ class MvccStore(CommandHandlers):
         self._windows = AppliedBatches(engine)
         self._counts_revision = writer.keys.restore(engine)
         self.listings = Listings()
-        self.origin = MemberId(int.from_bytes((engine.get(ORIGIN_KEY) or b"")[1:], "big"))
+        origin = engine.get(ORIGIN_KEY) or b""
+        self.origin = MemberId(int.from_bytes(origin[1:9], "big"))
         """The member that has built this store from the log, or has last verified it; unknown before version 0.4.
 
         It is a row, so every checkpoint has it, and no crash can part a copy from the name of its source."""
+        self.kin = int.from_bytes(origin[9:], "big")
+        """The `database_id` of a store that release 0.3 can have copied, which noted no origin; 0 once verified."""
         self.is_unconfirmed = False
         """The store that this one has replaced can be its only witness, and differs or is not compared yet."""
         self._to_skip = rows_to_skip(engine)
@@ -142,17 +145,17 @@ class MvccStore(CommandHandlers):
         return self._windows.last_of(self._member)
 
     def verified(self) -> None:
-        """Record that this copy is a witness of its own from now on."""
+        """Record that this store is a witness of its own from now on."""
         self._write_between_entries(self._with_origin(self._member))
 
     def note_source(self, member: MemberId) -> None:
         """Record from whom a copy without an origin has come, or it would be a witness when the version rises."""
         if self.origin == NO_MEMBER:
-            self._write_between_entries(self._with_origin(member))
+            self._write_between_entries(self._with_origin(member, self.engine.database_id()))
 
-    def _with_origin(self, member: MemberId) -> dict[bytes, bytes | None]:
-        self.origin = member
-        return {ORIGIN_KEY: bytes((ORIGIN_FORMAT,)) + member.to_bytes(8, "big")}
+    def _with_origin(self, member: MemberId, kin: int = 0) -> dict[bytes, bytes | None]:
+        self.origin, self.kin = member, kin
+        return {ORIGIN_KEY: bytes((ORIGIN_FORMAT,)) + member.to_bytes(8, "big") + kin.to_bytes(8, "big")}
 
     @property
     def unix_ms(self) -> int:
@@ -302,7 +305,8 @@ class MvccStore(CommandHandlers):
             self._writer.unwritten.changes[LINEAGE_KEY] = lineage
             self.timeline, self.has_branched = _last_timeline(lineage)
         if self.version >= V0_4 and self.origin == NO_MEMBER:
-            self._writer.unwritten.changes.update(self._with_origin(self._member))
+            kin = self.engine.database_id() if self.revision > 1 else 0
+            self._writer.unwritten.changes.update(self._with_origin(self._member, kin))
 
     def _skip_lost_revisions(self, recovery: Timeline, parent_ms: int) -> None:
         """Otherwise a watch would resume in another history, and new locks would get the tokens of lost ones.

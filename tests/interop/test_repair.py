@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from actd import ActdError, Client
 from config.cluster import StorageConfig
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc import records
+from testing.chaos.releases import build_commit, recorded_commits
 from testing.launcher.machine import free_ports
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -28,10 +30,12 @@ VALUE = "v" * 5000
 
 
 @contextmanager
-def cluster(directory: Path, *flags: str, scheme: str = "http") -> Iterator[list[Member]]:
+def cluster(directory: Path, *flags: str, scheme: str = "http", release: Path | None = None) -> Iterator[list[Member]]:
     """Return a context with three members, whose logs are cut and have over 200 kB."""
     peers = {f"m{at}": f"{scheme}://127.0.0.1:{port}" for at, port in enumerate(free_ports(3), 1)}
     members = [Member(directory, name, peers, *FLAGS, *(flag.format(name=name) for flag in flags)) for name in peers]
+    for member in members:
+        member.use_release(release)
     try:
         start(*members)
         write(members[0], 3 * KEYS)
@@ -440,6 +444,30 @@ def test_wrong_value_and_its_copy_do_not_outvote_the_right_member(tmp_path: Path
         etcdctl(right.endpoint, "alarm", "disarm")
         await_repair(wiped, members, "store")
         assert all("balance=100" in etcdctl(each.endpoint, "get", "account") for each in members)
+
+
+@pytest.mark.long
+def test_copy_that_release_0_3_has_made_is_no_witness_after_the_upgrade(tmp_path: Path) -> None:
+    with cluster(
+        tmp_path, *RARE_CHECKS, release=build_commit(recorded_commits()["0.3.0"], tmp_path / "old")
+    ) as members:
+        source, lagging, right = members
+        lead_with_a_wrong_value(source, members)
+        lagging.stop()
+        write(source, KEYS)
+        start(lagging)
+        wait_until(lambda: "balance=900" in etcdctl(lagging.endpoint, "get", "account"), START_S, "the copy")
+        for member in members:
+            member.stop()
+            member.use_release(None)
+            member.arguments += ["--corrupt-check-time=2s", "--snapshot-catchup-entries=5000"]
+        for member in members:
+            member.start()
+        for member in members:
+            member.await_line("store_corrupt")
+        wait_until(lambda: "CORRUPT" in etcdctl(right.endpoint, "alarm", "list"), START_S, "the alarm")
+        assert re.search(r"m[12] \(a copy of m[12]\)", findings(members)["corrupt"])
+        assert "repair_needed" not in right.log
 
 
 @pytest.mark.long

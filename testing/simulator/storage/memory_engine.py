@@ -162,6 +162,9 @@ class SimEngine:
         """Return the size of all keys and values."""
         return sum(len(key) + len(value) for key, value in self._values.items())
 
+    def database_id(self) -> int:
+        return 0  # each simulated release notes the source of a copy
+
     def close(self) -> None:
         """Flush and close."""
         self.flush()

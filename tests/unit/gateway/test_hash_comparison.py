@@ -80,6 +80,9 @@ def compared(hashes: dict[MemberId, tuple[int, MemberId]]) -> HashComparison:
         ({A: (7, A), B: (7, A), C: (8, C)}, [A, B, C], "dispute dispute dispute"),
         ({A: (7, A), B: (8, A), C: (8, C)}, [A, B, C], "replace keep keep"),
         ({A: (7, A), B: (8, B)}, [A], "keep keep"),
+        ({A: (7, A, True, 5), B: (7, B, True, 5), C: (8, C, True, 6)}, [A, B, C], "dispute dispute dispute"),
+        ({A: (7, A, True, 5), B: (7, B, True, 4), C: (8, C, True, 6)}, [A, B, C], "keep keep replace"),
+        ({A: (7, A), B: (7, A, True, 5), C: (8, C)}, [A, B, C], "dispute dispute dispute"),
         ({A: (INCONSISTENT_STORE, A)}, [A], "quarantine"),
         ({A: (INCONSISTENT_STORE, A), B: (INCONSISTENT_STORE, A), C: (4, C)}, [A, B, C], "replace replace keep"),
     ],
@@ -257,7 +260,7 @@ def test_hash_check_entries_have_their_documented_bytes() -> None:
     assert encode_hash_check(7) == bytes.fromhex("92 01 07")
     assert encode_member_hash(MemberHash(Index(9), MemberId(3), -1)) == bytes.fromhex("94 01 09 03 ff")
     assert encode_hash_check(None) == bytes.fromhex("91 02")
-    assert encode_member_hash(MemberHash(Index(9), C, 5, A, True)) == bytes.fromhex("96 02 09 03 05 01 c3")
+    assert encode_member_hash(MemberHash(Index(9), C, 5, A, True)) == bytes.fromhex("97 02 09 03 05 01 c3 00")
 
 
 def test_checks_cross_a_sparse_history_by_its_rows() -> None:

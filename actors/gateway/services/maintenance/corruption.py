@@ -150,7 +150,16 @@ class HashComparison:
 
 
 def _witnesses(hashes: Sequence[MemberHash]) -> int:
-    return len({each.origin or each.member for each in hashes})
+    return len(set(_witness_of(hashes).values()))
+
+
+def _witness_of(hashes: Sequence[MemberHash]) -> dict[MemberId, MemberId]:
+    """Return for each member the one that stands for its witness: its source, or the first with that one's `kin`."""
+    kins = {
+        each.origin or each.member: each.kin for each in sorted(hashes, key=lambda each: each.member == each.origin)
+    }
+    first = {kin: origin for origin, kin in sorted(kins.items(), reverse=True) if kin}
+    return {each.member: first.get(kins[at := each.origin or each.member], at) for each in hashes}
 
 
 def _ignore(_code: int, _body: bytes) -> None:
@@ -419,8 +428,9 @@ class HashChecks:
 
     def _show_dispute(self, sides: list[list[MemberHash]]) -> None:
         self._disputing = {each.member for side in sides for each in side}
+        origins = _witness_of([each for side in sides for each in side])
         self._core.metrics.status.dispute = tuple(
-            DisputedHash(member=f"{each.member:x}", hash=f"{each.crc:08x}", origin=f"{each.origin or each.member:x}")
+            DisputedHash(member=f"{each.member:x}", hash=f"{each.crc:08x}", origin=f"{origins[each.member]:x}")
             for side in sides
             for each in side
         )
