@@ -324,8 +324,8 @@ def _read_revision(body: bytes) -> int:
         return found.revision
     first, last = found.between or (0, 0)
     if found.is_gap:
-        reason = "a restore, a recovery or a rollback can have lost writes of that time"
-        remedy = f"revision {first} is from before it, and `actdctl backup list` shows whether a backup has them"
+        reason = "the log has a gap at that time, as at each start, election, restore or recovery"
+        remedy = f"unless writes were lost in it, give revision {first}, which is from before it"
         raise DoubtfulTime(first, last, f"{reason}; {remedy}")
     if not found.by_cluster:
         raise DoubtfulTime(first, last)

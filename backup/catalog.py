@@ -99,6 +99,8 @@ class About(BaseModel):
     """The generations that it has seen while it ran, except the ancestors that it continues."""
     parted: tuple[int, ...] = Field((), fail_fast=True)
     """The timelines of those that descend from it. Their own descendants are branches too, and can delete them."""
+    lacks: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
+    """The earlier generations whose last entries its log has lacked, as after a rollback of the disks."""
     beats: bool = False
     """Its leader shows that it runs, also when it is idle (`backup.succession`)."""
     is_successor: bool = False
@@ -540,10 +542,9 @@ class History:
         """
         if not (self.about and other.about and self.points and self.about.lineage[-1:] == other.about.lineage[-1:]):
             return False
-        has_gap = any(each.is_gap_at(other.end.unix_ms, self.points[0].revision) for each in self.about.clock_errors)
         is_after = other.named_end.index < self.points[0].index and other.named_end.term < self.points[0].term
         is_after &= bool(other.points) and other.generation.began_ms < self.generation.began_ms
-        return is_after and not has_gap and not other.has_run_beside(self)
+        return is_after and other.generation.began_ms not in self.about.lacks and not other.has_run_beside(self)
 
     def is_within(self, later: Lineage) -> bool:
         """Return whether a line of timelines that branches from it has all entries that it has not ceded."""

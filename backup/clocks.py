@@ -23,12 +23,9 @@ class WrongClock(NamedTuple):
     """None: it was not measured."""
     until_ms: int = 0
     """As in `Measurement`."""
-    is_gap: bool = False
 
     @property
     def text(self) -> str:
-        if self.is_gap:
-            return "a rollback has lost writes of that time, which another generation can have (`actd backup list`)"
         if self.ahead_ms is None:
             return "no leader has compared its clock with the bucket's for the writes of that time"
         differs = f"{round(abs(self.ahead_ms) / 1000)} s {'ahead of' if self.ahead_ms > 0 else 'behind'}"
@@ -85,7 +82,7 @@ def without_note(history: History) -> list[Measurement]:
     """Return a measurement for each error that the generation names, and whose own note is gone."""
     known, points, found = wrong_clocks(measurements(history)), history.points, []
     errors = history.about.clock_errors if history.about and history.spans else ()
-    for after, ended, ahead_ms, until_ms, _ in [each for each in errors if not each.from_ms]:
+    for after, ended, ahead_ms, until_ms in errors:
         last = min(ended or points[-1].revision, points[-1].revision)
         is_known = any(each.after.revision <= after and last <= (each.last or points[-1]).revision for each in known)
         is_known |= (after, ahead_ms) in [(each.after.revision, each.ahead_ms) for each in known]  # it can have ended
@@ -98,8 +95,6 @@ def without_note(history: History) -> list[Measurement]:
 def misleading(history: History, unix_ms: int, first: Point, last: Point) -> list[WrongClock]:
     clocks = wrong_clocks(measurements(history) + unmeasured(history) + without_note(history))
     found = [each for each in clocks if each.can_mislead(unix_ms, first, last)]
-    if history.about and any(each.is_gap_at(unix_ms, first.revision) for each in history.about.clock_errors):
-        found.insert(0, WrongClock(first, last, None, is_gap=True))
     return [each._replace(after=first, last=None) if 0 < each.until_ms <= unix_ms else each for each in found]
 
 

@@ -47,7 +47,7 @@ from storage.mvcc.records import (
     pack_state,
     unpack_state,
 )
-from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, is_in_gap, last_doubt
+from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, has_open_gap, is_in_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 from storage.source import SOURCE_END, SOURCE_PREFIX
@@ -418,10 +418,13 @@ class _Stop:
             raise ArchiveError(
                 f"the entries after revision {self._sure_revision} have times that have not come yet; give a revision"
             )
-        if is_in_gap(store.engine, store.revision, wanted_ms):
+        if is_in_gap(store.engine, store.state(), store.revision, wanted_ms) and (
+            is_sure or has_open_gap(store.engine)
+        ):
             raise ArchiveError(
-                "writes may be missing for that time, because the cluster was restored, recovered or rolled back; "
-                "`actd backup list` shows whether an earlier --generation has it"
+                "writes may be missing for that time, which is in a gap of the log, as at each start, election, "
+                f"restore or recovery. The last moment before it is --to {ENTRY_PREFIX}{store.applied} (revision "
+                f"{store.revision}); `actd backup list` shows whether another --generation has later writes"
             )
         if not is_sure:
             doubt = last_doubt(store.engine) if store.doubts % 2 else None

@@ -255,7 +255,6 @@ class Source:
 def _keep_doubts(store: MvccStore, history: History) -> None:
     """Give a store that keeps its past what only later entries have shown of its times."""
     known = errors_of(measurements(history) + unmeasured(history) + without_note(history))
-    known += [each for each in (history.about.clock_errors if history.about else ()) if each.from_ms]
     if (latest_ms := history.latest_ms(Point.of(store.state()))) < store.unix_ms:
         sure = [at for at in history.points if at.index < store.applied and not at.is_doubtful]
         after = max((at.revision for at in sure if at.unix_ms <= latest_ms), default=0)

@@ -12,7 +12,7 @@ from protocol.errors import Corruption
 
 CLOCK_CHECK_FORMAT_VERSION: Final = 1
 CLOCK_ERRORS_MAX: Final = 100
-_ERROR: Final = Struct(">qqqqq")
+_ERROR: Final = Struct(">qqqq")
 _HEAD: Final = Struct(">Bqq")
 
 
@@ -26,12 +26,6 @@ class ClockError(NamedTuple):
     """0 if that was not measured."""
     until_ms: int = 0
     """They were all made before this time; 0 if that is unknown."""
-    from_ms: int = 0
-    """Unless it is 0, this is a gap instead: a rollback has lost writes from then until the one after `last`."""
-
-    def is_gap_at(self, unix_ms: int, revision: int) -> bool:
-        """Return whether writes can be lost for a time at which the log has this revision."""
-        return 0 < self.from_ms < unix_ms and revision <= self.last
 
 
 class ClockCheck(NamedTuple):
@@ -56,7 +50,7 @@ class ClockCheck(NamedTuple):
 
 def pack_errors(errors: Iterable[ClockError]) -> bytes:
     """Return up to `CLOCK_ERRORS_MAX`. The oldest of more become one whose size is unknown, so none is forgotten."""
-    ordered = sorted(set(errors), key=lambda each: (not each.last, each.from_ms, each.last, each))
+    ordered = sorted(set(errors), key=lambda each: (not each.last, each.last, each))
     if len(ordered) > CLOCK_ERRORS_MAX:
         oldest = ordered[: 1 - CLOCK_ERRORS_MAX]
         ordered[: len(oldest)] = [ClockError(min(each.after for each in oldest), oldest[-1].last, 0)]

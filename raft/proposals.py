@@ -199,6 +199,7 @@ class ProposalQueue(RequestTable[tuple[bytes, int]]):
         if state.version < V0_4:
             return with_time(data, max(unix_ms, last_ms))
         has_jumped, state.has_time_jumped = state.has_time_jumped, False
+        state.owes_time = not is_sure
         if last_ms - unix_ms > STEP_MS_MAX:  # after a start in a doubt it is only a bound, by this machine's clock
             last_ms = state.log.time_at(state.log.last.index)
         unix_ms = last_ms if 0 < last_ms - unix_ms <= STEP_MS_MAX else unix_ms

@@ -164,6 +164,8 @@ class MemberState:
         """Returns the time for a new entry, in milliseconds since 1970, and whether it is sure; or None."""
         self.has_time_jumped = False
         """The owner sets it, and the next entry with a time takes it over."""
+        self.owes_time = False
+        """This leader has logged no sure time since its election or its last doubt (`storage.mvcc.stamps`)."""
         self.name_timeline: Callable[[Timeline], Timeline] | None = None
         """Returns an unnamed timeline with its name. The owner sets it, because that needs a clock."""
         self.outbox: list[OutboundMessage] = []
@@ -254,6 +256,7 @@ class MemberState:
         """Create the state of a leader, without followers yet."""
         assert self.leading is None, "a new leader has no leader state yet"
         first_own_index = Index(self.log.last.index + 1)
+        self.owes_time = True
         self.leading = LeaderState({}, first_own_index, quorum_checked_at=self.now, heartbeat_due=self.now)
 
     def stop_leading(self) -> None:

@@ -1,7 +1,7 @@
 """The rules by which readings become findings. docs/doctor.md lists them with their thresholds.
 
 Invariant: a finding is about the present or the last ten minutes, so it ends by itself after its cause. Only a gap
-in the backup, its loss, a rollback and doubtful times are named for a day, a lost disk for an hour, and unshared writes
+in the backup, its loss and doubtful times are named for a day, a lost disk for an hour, and unshared writes
 until somebody dismisses them.
 """
 
@@ -919,12 +919,6 @@ def _backup_place(reading: Reading) -> Iterator[Finding]:
             "Unless you have changed the URL or moved a generation away, find out what deletes files. What is left:"
         )
         yield Finding("backup_vanished", "bad", "Moments of the backup have vanished", evidence, remedy, listing)
-    if (lost := leader.state.rollback) and reading.time - (lost.until_time or reading.time) < DAY_S:
-        evidence = f"The backup shows writes after {time_text(lost.from_time)} that this cluster lacks."
-        remedy = (
-            "Unless they are a drill's, its disks are older than they were. Restore them, if a generation has them:"
-        )
-        yield Finding("backup_ahead", "warn", "The cluster may have been rolled back", evidence, remedy, listing)
     if ahead_s := leader.state.backup.clock_ahead_s:
         evidence = f"It is {ahead_s:+.0f} s from it, so `restore` and `undo` refuse times that are near a write."
         remedy = "Set the clock that is wrong. It is measured again after that step, and at each upload."

@@ -27,7 +27,7 @@ from actors.applier.marks import Marks
 from actors.applier.opener import StoreOpener, check_timeline
 from actors.applier.predecessor import Predecessor
 from actors.applier.reads import ReadQueue, answered
-from actors.applier.reports import AppliedReports, auth_update, last_deletion, last_rollback
+from actors.applier.reports import AppliedReports, auth_update, last_deletion
 from actors.applier.scrub import Scrub
 from actors.applier.throttle import Throttle
 from actors.applier.v2_waits import V2Waits
@@ -947,7 +947,6 @@ class ApplierActor:
             measure_store(self.store, self._leases.lessor, self._reads, self._defragmentation, self.metrics)
             self.metrics.status.is_store_undecided = self._damage.is_undecided
             self.metrics.status.deletion = last_deletion(self.store)
-            self.metrics.status.rollback = last_rollback(self.store)
 
     def _classify(self, error: Exception) -> Exception:
         return error if self.store is None else self.store.engine.classify_error(error)

@@ -6,7 +6,7 @@ from typing import Final
 from actors.runtime.effects import Effect, Log, Send
 from config.cluster import ClusterConfig
 from protocol.clocks import ClockCheck, ended, lasts, pack_errors, unpack_errors
-from protocol.documents.status import Deletion, Rollback
+from protocol.documents.status import Deletion
 from protocol.errors import StoreDamaged
 from protocol.messages.gateway_applier import (
     AuthChanged,
@@ -153,16 +153,6 @@ def last_deletion(store: MvccStore) -> Deletion | None:
         revision, keys = LARGE_DELETION.unpack(store.engine.get(LARGE_DELETION_KEY) or bytes(LARGE_DELETION.size))
         if keys and (stamp := stamp_of(store.engine, revision)):
             return Deletion(revision=revision, keys=keys, time=stamp.unix_ms // 1000)
-    return None
-
-
-def last_rollback(store: MvccStore) -> Rollback | None:
-    """Return the last gap that the backup has shown, unless its end is compacted."""
-    gaps = [each for each in unpack_errors(store.clock_errors) if each.from_ms]
-    with suppress(StoreDamaged), classifying(store.engine):
-        for gap in sorted(gaps, key=lambda each: each.last)[-1:]:
-            if (stamp := stamp_of(store.engine, gap.last + 1)) or gap.last >= store.revision:
-                return Rollback(from_time=gap.from_ms // 1000, until_time=stamp.unix_ms // 1000 if stamp else 0)
     return None
 
 

@@ -14,7 +14,7 @@ from functools import cache, partial
 from typing import Final
 
 from actors.backup.beats import PAUSE_MS, Beats
-from actors.backup.clock import Clock, find_gaps
+from actors.backup.clock import Clock
 from actors.backup.pace import Pace
 from actors.backup.space import Space
 from actors.backup.tasks import Task, Tasks, call, step_by_step
@@ -294,14 +294,11 @@ class BackupActor:
             if self._stop_at is not None:
                 return
             yield self._pace.log_ms
-        former = yield from self._choose_generation(catalog)
+        yield from self._choose_generation(catalog)
         if self._stop_at is not None and not self._generation.began_ms:
             return
         if self._config.restore_at_start:
             self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)
-        gaps = yield from find_gaps(catalog, self._about.lineage, former, self._read)
-        if self._stop_at is None or self._is_only_voter:  # to a deposed leader, all that is cut is foreign
-            yield from self._clock.record_gaps(gaps, partial(self._read, self._end))
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
         self._clock.start(self._history(catalog), self._end, lambda: self._is_held)
@@ -492,16 +489,19 @@ class BackupActor:
         """The members' time. This machine's own clock could be wrong, and have files deleted that are to be kept."""
         return self._now + self._clock_offset_ms
 
-    def _choose_generation(self, catalog: Catalog) -> Task[History]:
-        """Continue the generation that the log names if its files fit, or else begin one. Return the named one."""
+    def _choose_generation(self, catalog: Catalog) -> Task[None]:
+        """Continue the generation that the log names if its files fit, or else begin one."""
         while (read := (yield from self._read(NOWHERE))).unix_ms is None:
             yield SOON_MS
         self._generation = self._generation._replace(began_ms=read.generation)
         history = self._history(catalog)
         is_own = history.about is None or not history.about.lineage or self._about.follows(history.about)
         is_own &= bool(read.generation) and not history.is_forked and not self._has_met_clone
+        lacks = history.about.lacks if history.about else ()
         for end in dict.fromkeys((history.end, history.named_end)):
-            is_own = is_own and not (yield from self._read(end)).is_foreign
+            if is_own and (yield from self._read(end)).is_foreign:
+                is_own, lacks = False, (*lacks, read.generation)[-STARTS_MAX:]
+        self._about = self._about.model_copy(update={"lacks": lacks})
         if is_own and not history.is_in_use:
             self._on_vanished()
         has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
@@ -525,7 +525,6 @@ class BackupActor:
             self._end = Point(*read.end or NOWHERE)
             self._resumed, self._last = self._end.index, self._end
         self._tasks.log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
-        return history
 
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""

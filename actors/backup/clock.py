@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from actors.backup.tasks import Task, Tasks
 from backup.archive import Archive
-from backup.catalog import NOWHERE, About, Catalog, History
+from backup.catalog import NOWHERE, History
 from backup.clocks import errors_of, measurements, unmeasured
 from backup.entries import last_write
 from backup.names import Generation, LogFile, Measurement, Point
@@ -23,7 +23,6 @@ from protocol.clocks import ClockCheck, ClockError, ended, pack_errors, unpack_e
 from protocol.entries import STEP_MS_MAX, Entry, has_jumped_time, time_of
 from protocol.errors import NodeError
 from protocol.messages.raft_backup import LogRead, RecordClocks
-from protocol.timeline import Lineage, Origin
 from protocol.types import ClusterId
 from storage.mvcc.stamps import JUMP_MS
 
@@ -37,9 +36,6 @@ OFFSET_NOISE_MS: Final = 500
 POLL_MS: Final = 50
 CONFIRMING_MS: Final = 10_000
 LOOKS_PER_INTERVAL: Final = 10
-RECORDING_MS: Final = 5000
-
-Read = Callable[[Point], Task[LogRead]]
 
 
 class _Upload(NamedTuple):
@@ -48,50 +44,6 @@ class _Upload(NamedTuple):
     ended: int
     offset_ms: int
     unknown: Measurement | None
-
-
-def find_gaps(catalog: Catalog, lineage: Lineage, named: History, read: Read) -> Task[list[ClockError]]:
-    """Return a gap if a relative has uploaded other entries since this log's last upload, as before a rollback.
-
-    Relatives have this timeline in their lineage, were recovered into it, or the log has `named` them. A note of
-    late writes that this log lacks counts too. The gap ends with the next write, because the clock of a machine that
-    was rolled back can have any time.
-    """
-    own = About(lineage=lineage, keep_ms=0)
-    found = [each for each in catalog.with_data() if each.about and each.about.follows(own)]
-    descendants = [each for each in found if each.about and not own.follows(each.about)]  # they can have a new log
-    if lineage[1:] and lineage[-1].origin in (Origin.RECOVERY, Origin.FORCE):  # its own gap ends by its own clock
-        found += catalog.of_timeline(lineage[-2].id)
-    ours, others = list[History](), list(descendants)
-    for history in [each for each in dict.fromkeys([*found, named]) if each.points and each not in descendants]:
-        (others if (yield from read(history.named_end)).is_foreign else ours).append(history)
-    ran_ms, times_ms = max(map(_last_run_ms, ours), default=-1), []
-    ended_ms = max([each.latest_ms(each.end) for each in ours], default=0)
-    for history in others:
-        is_unmet = history.end.unix_ms > ended_ms and not any(each.has_run_beside(history) for each in ours)
-        if not (is_unmet or _last_run_ms(history) > ran_ms):  # a copy of the bucket has other dates
-            continue
-        points, shared, foreign = history.points, -1, 0 if history in descendants else len(history.points)
-        while foreign - shared > 1:
-            middle = (shared + foreign) // 2
-            shared, foreign = (shared, middle) if (yield from read(points[middle])).is_foreign else (middle, foreign)
-        times_ms.append(history.latest_ms(points[shared]) if shared >= 0 else 0)
-    late = max([note.number for each in ours if each is named for note in each.notes("late")], default=0)
-    if not (times_ms or late > named.end.index):
-        return []
-    now = yield from read(NOWHERE)
-    ahead_ms = max([0, *(each.ahead_ms or 0 for history in (*ours, *others) for each in measurements(history))])
-    from_ms = max(1, max(min(times_ms, default=0), ended_ms) - ahead_ms)
-    gap = ClockError(0, max(Point(*now.end or NOWHERE).revision, 1), 0, 0, from_ms)
-    return [gap] if times_ms or late > now.commit else []
-
-
-def _last_run_ms(history: History) -> int:
-    """Return when the bucket has stored its last entries or its last note. Only those files are known to be valid."""
-    names = [name for name, end in history.ends.items() if end == history.end]
-    return max(
-        [history.stored_ms[name] for name in (*names, *(note.name for note in history.notes("about")[-1:]))], default=0
-    )
 
 
 class Clock:
@@ -115,7 +67,6 @@ class Clock:
         """All that are noted in the generation."""
         self._unnoted: list[Measurement] = []
         """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
-        self._gaps: list[ClockError] = []
         self._inherited: tuple[int, Point] | None = None
         """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
@@ -163,15 +114,6 @@ class Clock:
         needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
         self._missing = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
 
-    def record_gaps(self, gaps: list[ClockError], read: Callable[[], Task[LogRead]]) -> Task[None]:
-        """Put them into the log before the next upload hides them from a successor, but wait only `RECORDING_MS`."""
-        self._gaps, until = gaps, self._tasks.now + RECORDING_MS
-        while gaps and self._tasks.now < until:
-            if set(known := unpack_errors((yield from read()).clock_errors)).issuperset(gaps):
-                return
-            self._tasks.tell_raft(RecordClocks(check=ClockCheck(pack_errors([*known, *gaps])).pack()))
-            yield 2 * POLL_MS
-
     def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
         """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
         self._generation, self._since, self._unnoted = history.generation, since, unmeasured(history)
@@ -192,7 +134,7 @@ class Clock:
         own = {each._replace(last=0) for each in errors}
         others = [each for each in unpack_errors(self._recorded) if each._replace(last=0) not in own]
         self._wanted = pack_errors(
-            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors, *self._gaps]
+            [*(others if self._noted_ms is None else ended(others, self._last.revision)), *errors]
         )
 
     def _keep_recording(self) -> Task[None]:

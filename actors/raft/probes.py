@@ -9,7 +9,7 @@ majority of the clocks shows it, or if it has just jumped against the monotonic 
 
 Invariant: pings and their replies change nothing but metrics, the time of new entries, who counts as whole, heard
 or outdated, whether this member votes or leads, and what it remembers of marks.
-They add an entry for a jump of that time if no write follows in a second.
+They add an entry for a jump of that time, and for the first sure one after that or an election, if no write follows.
 """
 
 from collections import deque
@@ -238,10 +238,10 @@ class PeerProbes:
         """Ping the other members, and update the status of their links."""
         self.timer.set(Millis(now + PING_INTERVAL_MS))
         self._twin.on_ping(core, now)
-        self.read_clock(core, now)  # a jump is noticed also without writes
+        reading = self.read_clock(core, now)  # a jump is noticed also without writes
         is_up_to_another = core.leading is None and self._before_jump[0] != core.log.unix_ms
         core.has_time_jumped &= core.version >= V0_4 and not is_up_to_another
-        if core.has_time_jumped:
+        if core.has_time_jumped or (core.owes_time and reading and reading[1] and core.version >= V0_4):
             core.propose_here(EMPTY_BATCH, now)
         ping = (peer.DamagedPing if self._is_damaged() and core.version >= V0_4 else peer.Ping)(sent_at=now)
         if core.version >= V0_4 and _is_led(core) and not self._is_damaged():

@@ -147,13 +147,6 @@ class DoubtfulTimes(Document):
     until_time: Annotated[float, Gauge("actd_time_doubtful_until_timestamp_seconds")]
 
 
-class Rollback(Document):
-    """The last time of which the backup shows writes that the log lacks. `until_time` is 0 until the next write."""
-
-    from_time: Annotated[float, Gauge("actd_rollback_timestamp_seconds", end="from")]
-    until_time: Annotated[float, Gauge("actd_rollback_timestamp_seconds", end="to")] = 0
-
-
 class Deletion(Document):
     """The last request that has deleted many keys."""
 
@@ -303,7 +296,6 @@ class MemberStatus(EtcdStatus):
     """By the clock of its machine, as it answers."""
     jumped_time: Annotated[float | None, Gauge("actd_time_jumped_timestamp_seconds")] = None
     doubt: DoubtfulTimes | None = None
-    rollback: Rollback | None = None
     deletion: Deletion | None = None
 
     disks: tuple[Disk, ...] = ()

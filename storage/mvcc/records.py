@@ -108,6 +108,8 @@ CONFIRMED_KEY: Final = META + b"confirmed"
 """These two have the last `protocol.clocks.ClockCheck`; the second only until the doubt ends in which that came."""
 DOUBT_PREFIX: Final = META + b"doubt/"
 DOUBT_END: Final = META + b"doubt0"
+BREAK_PREFIX: Final = META + b"break/"
+"""With a revision (8 bytes) and the end of a break after it (8): the time at which that has begun."""
 WINDOW_PREFIX: Final = META + b"window/"
 WINDOW_END: Final = META + b"window0"
 

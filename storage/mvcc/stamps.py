@@ -11,12 +11,17 @@ times that differ by more than any zones one is believed: the earlier, if the lo
 later (docs/decisions/0056). The backup's bucket is a witness of its own: the stretches in which its clock has differed
 are kept beside the doubts, and it can tell which of the two clocks was the wrong one (`protocol.clocks`).
 
+A *break* is the time between the last entry before an election or a jump of the clock and the first sure one after it.
+Only there can a rollback of the disks or of the memory hide writes, and nothing in the log shows whether one has. So no
+time in a break names a revision.
+
 Invariants: the rows depend only on the log, so nothing is concluded from one that a compaction may have deleted.
 Outside of doubtful stretches their times never decrease. Hash checks cover them, but not etcd's hashes and sizes.
 """
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -26,6 +31,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.versions import V0_4
 from storage.engine.engine import Engine
 from storage.mvcc.records import (
+    BREAK_PREFIX,
     CLOCK_ERRORS_KEY,
     CONFIRMED_KEY,
     DOUBT_END,
@@ -137,7 +143,8 @@ class StampWriter:
     def begin_entry(self, entry: Entry, version: int, compacted: int) -> None:
         """Take the time of the next entry. Nothing is unwritten yet."""
         unix_ms = time_of(entry)
-        if entry.kind == _NOOP and version >= V0_4:  # it has no time, so the next one is the first of its term
+        # A no-op has no time, so the next one is the first of its term.
+        if version >= V0_4 and (entry.kind == _NOOP or has_jumped_time(entry)):
             self._unwritten.changes[TERM_START_KEY] = b"1"
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
@@ -238,6 +245,8 @@ class StampWriter:
         before_ms = self.unix_ms or floor_ms or max(unix_ms - ZONES_MS, 1)
         step = Leap(first, before_ms, unix_ms)
         is_first_of_term = step_ms > 0 and self._unwritten.engine.get(TERM_START_KEY) is not None
+        if is_first_of_term and self.unix_ms:
+            self._unwritten.changes[_break_key(self._written, unix_ms)] = self.unix_ms.to_bytes(8, "big")
         if not self.unix_ms or (step_ms > JUMP_MS and has_doubted) or is_first_of_term:
             self._unwritten.changes[TERM_START_KEY] = None
             recent = [each for each in self._steps(JUMP_KEY) if self.unix_ms - each.to_ms < ZONES_MS]
@@ -335,7 +344,7 @@ def taken_back(engine: Engine) -> list[tuple[int, int]]:
 
 def _stamp_from(engine: Engine, revision: int) -> Stamp | None:
     """Return the stamp of `revision`, or else of the next revision that has one."""
-    for key, data in engine.scan(_KEY.pack(STAMP, revision), STAMP_END):
+    for key, data in engine.scan(_stamp_key(revision), STAMP_END):
         first, unix_ms, is_expiry = _HEAD.unpack_from(data)
         return Stamp(first, _KEY.unpack(key)[1], unix_ms, data[_HEAD.size :].decode(), is_expiry)
     return None
@@ -350,6 +359,10 @@ def stamp_of(engine: Engine, revision: int) -> Stamp | None:
     """Return the stamp of a revision that is not compacted, or None if its time is unknown."""
     stamp = _stamp_from(engine, revision)
     return stamp if stamp is not None and stamp.first <= revision else None
+
+
+def _stamp_key(last: int) -> bytes:
+    return _KEY.pack(STAMP, last)
 
 
 def _doubt_key(last: int) -> bytes:
@@ -374,9 +387,20 @@ def has_open_gap(engine: Engine) -> bool:
     return bool(_floor_ms(engine) & _GAP)
 
 
-def is_in_gap(engine: Engine, revision: int, unix_ms: int) -> bool:
+def _break_key(revision: int, until_ms: int = 0) -> bytes:
+    return BREAK_PREFIX + revision.to_bytes(8, "big") + until_ms.to_bytes(8, "big")
+
+
+def _is_in_break(engine: Engine, state: StoreState, revision: int, unix_ms: int) -> bool:
+    if unix_ms > state.unix_ms > 0 and revision == state.revision and engine.get(TERM_START_KEY) is not None:
+        return True
+    later = engine.scan(_break_key(revision, min(max(unix_ms + 1, 0), OPEN)), _break_key(revision + 1))
+    return any(int.from_bytes(after, "big") < unix_ms for _, after in islice(later, 1))
+
+
+def is_in_gap(engine: Engine, state: StoreState, revision: int, unix_ms: int) -> bool:
     """Return whether a restore, a recovery or a rollback can have lost writes that followed `revision` by this time."""
-    if any(each.is_gap_at(unix_ms, revision) for each in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b"")):
+    if _is_in_break(engine, state, revision, unix_ms):
         return True
     gap = _doubt_from(engine, revision)
     if gap is None or gap.first != revision + 1 or not gap.after_ms < unix_ms < gap.until_ms:
@@ -439,22 +463,20 @@ def revisions_at(engine: Engine, state: StoreState, unix_ms: int, now_ms: int = 
     doubt = doubt_of(engine, low) if low >= oldest else None
     # Revision 1 is the empty store, and nothing has changed the current revision since the time of the last entry.
     is_unchanged = low == state.revision and 0 < state.unix_ms <= unix_ms
-    is_certain = low == 1 or (is_unchanged and (state.doubts % 2 == 0 or is_in_gap(engine, low, unix_ms)))
+    is_certain = low == 1 or (is_unchanged and (state.doubts % 2 == 0 or is_in_gap(engine, state, low, unix_ms)))
     if low < oldest or not (is_certain or stamp_of(engine, low)):
         raise ClientError(ErrorCode.COMPACTED)
     first = doubt.first - 1 if doubt is not None and unix_ms < doubt.until_ms else low
     if low == 1 and (doubt := doubt_of(engine, 2)) is not None:  # no sure time shows how early it has begun
         return 1, min(doubt.last, state.revision)
-    if is_in_gap(engine, low, unix_ms):
-        return low, low + 1
     if now_ms and low < state.revision and _earliest_ms(engine, low + 1) > now_ms + ASKER_SKEW_MS:
         return first, state.revision
-    return first, low
+    return first, low + (first == low and is_in_gap(engine, state, low, unix_ms))
 
 
 def contradictions(engine: Engine, state: StoreState, unix_ms: int, found: int) -> Iterator[ClockError]:
     """Yield each error by which the time can mean other revisions than `found`, with the first and last of them."""
-    for error in [each for each in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b"") if not each.from_ms]:
+    for error in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b""):
         first, last = max(error.after, 1), min(error.last or state.revision, state.revision)
         if 0 < error.until_ms <= unix_ms:  # they were all made by then, whatever their times say
             first, last = found, state.revision if found < last else found
@@ -499,13 +521,13 @@ def is_of_other_history(earlier: Engine, later: Engine) -> bool:
 
 
 def stamp_bounds(first: int, last: int) -> list[tuple[bytes, bytes]]:
-    """Return the engine bounds of the stamps that end at these revisions, and of the doubts that end there or later."""
-    return [(_KEY.pack(STAMP, first), _KEY.pack(STAMP, last + 1)), (_doubt_key(first), DOUBT_END)]
+    """Return the engine bounds of the stamps and breaks of these revisions, and of the doubts from there on."""
+    stamps = _stamp_key(first), _stamp_key(last + 1)
+    return [stamps, (_doubt_key(first), DOUBT_END), (_break_key(first), _break_key(last + 1))]
 
 
 def delete_stamps(engine: Engine, changes: dict[bytes, bytes | None], first: int, end: int) -> None:
-    """Delete the stamps and doubts whose last revision is from `first` up to, but not including, `end`."""
-    for key in engine.scan_keys(_KEY.pack(STAMP, max(first, 0)), _KEY.pack(STAMP, max(end, 0))):
-        changes[key] = None
-    for key in engine.scan_keys(_doubt_key(max(first, 0)), _doubt_key(max(end, 0))):
-        changes[key] = None
+    """Delete the stamps, doubts and breaks whose last revision is from `first` up to, but not including, `end`."""
+    for key_of in (_stamp_key, _doubt_key, _break_key):
+        for key in engine.scan_keys(key_of(max(first, 0)), key_of(max(end, 0))):
+            changes[key] = None

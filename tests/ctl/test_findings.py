@@ -19,7 +19,6 @@ from protocol.documents.status import Deletion, Disk
 from protocol.documents.usage import Load, Top
 
 NOW = 1_800_000_000
-ROLLBACK = "actd_rollback_timestamp_seconds"
 HEALTHY = f"""
 actd_build_info{{release="0.2.0",commit="c",newest_version="0.2"}} 1
 etcd_server_has_leader 1
@@ -72,8 +71,6 @@ RESTORABLE = (
         ('actd_backup_info{url="s3://b",interval="1s"} 1', ""),  # beside release 0.3
         ('actd_backup_lag_seconds 11;actd_backup_failing{task="log"} 1', "backup_late"),
         ('actd_backup_lag_seconds 0;actd_backup_failing{task="tidy"} 1', "backup_failing"),
-        (f'{RESTORABLE(NOW - 60)};{ROLLBACK}{{end="from"}} 5', "backup_ahead"),
-        (f'{RESTORABLE(NOW)};{ROLLBACK}{{end="from"}} 5;{ROLLBACK}{{end="to"}} {NOW - 2 * DAY_S}', ""),
         (f"{RESTORABLE(NOW - 60)};actd_backup_gap_timestamp_seconds 5", "backup_gap"),
         (f"{RESTORABLE(NOW - 2 * DAY_S)};actd_backup_gap_timestamp_seconds 5", ""),
         ("actd_backup_verification_failed 1", "backup_damaged"),

@@ -9,7 +9,16 @@ from actors.runtime.effects import Send, SendPeer, SendToUrl
 from protocol import codec
 from protocol.commands import Origin, encode_batch
 from protocol.documents.status import Link
-from protocol.entries import LOG_START, Entry, EntryKind, LogPosition, has_jumped_time, time_of, with_time
+from protocol.entries import (
+    LOG_START,
+    Entry,
+    EntryKind,
+    LogPosition,
+    has_doubtful_time,
+    has_jumped_time,
+    time_of,
+    with_time,
+)
 from protocol.messages import peer, raft_wal
 from protocol.messages.gateway_raft import (
     ListSilentMembers,
@@ -97,11 +106,13 @@ def test_idle_leader_logs_a_jump_of_its_clock_at_once_and_in_full(step_ms: int) 
             driver.apply()
         return [entry for each in driver.sent(raft_wal.PersistEntries) for entry in each.entries if time_of(entry)]
 
-    run(3)
+    (_first_of_term,) = run(3)
     driver.turn(ProposeBatch(batch_number=1, data=encode_batch(Origin(N1, Incarnation(4), 1), [])))
-    (last,) = run(100)
+    driver.persist()
+    _, last = run(100)
     error_ms = step_ms
-    _, jump = run(100)
+    _, _, jump, sure = run(100)
+    assert not has_doubtful_time(sure)
     step_logged_ms = (time_of(jump) or 0) - (time_of(last) or 0)
     assert (has_jumped_time(jump), step_logged_ms) == (True, step_ms + 101_000 * (step_ms > 0))
 

@@ -14,14 +14,14 @@ from test_archive import HOUR_MS, World
 
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
-from actors.applier.reports import AppliedReports, last_rollback
+from actors.applier.reports import AppliedReports
 from actors.backup.actor import BackupActor
 from actors.raft.probes import SETTLE_MS
 from actors.runtime.actor import Source
 from actors.runtime.effects import RunInBackground, Send
 from backup.archive import Archive
 from backup.bucket import BucketFailed
-from backup.catalog import NOWHERE, About, ArchiveError, History, Target
+from backup.catalog import NOWHERE, ArchiveError, Target
 from backup.clocks import measurements
 from backup.names import Measurement, Point
 from backup.reading import check_clock
@@ -37,7 +37,6 @@ from protocol.errors import Corruption
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_backup import LogRead, ReadLog, RecordClocks
-from protocol.timeline import EMPTY_LINEAGE, Lineage
 from raft.configuration import Configuration
 from storage.etcd.requests import as_node
 from storage.mvcc.reads import _revision_at
@@ -63,9 +62,6 @@ class Node:
         self.made_ms: dict[int, int] = {}
         self._now = self._settled_at = 0
         self._config = BackupConfig(url="s3://scripted", interval=interval)
-        self.lineage: Lineage = ()
-        self.foreign: Point | None = None
-        """A point that the log contradicts."""
         self.hanging = ""
         """The task whose requests get no answer."""
         self.is_away = False
@@ -133,8 +129,6 @@ class Node:
             read = LogRead(
                 entries=entries,
                 end=world.point if entries or message.after == NOWHERE else None,
-                is_foreign=message.after == self.foreign,
-                lineage=self.lineage,
                 applied=world.point.index,
                 commit=world.point.index,
                 generation=GENERATION.began_ms,
@@ -185,7 +179,7 @@ def test_history_knows_a_wrong_clock_also_after_a_start_without_the_bucket(error
     wrong = node.run(30)
     assert (node.exact(wrong[:-1]), round(node.actor._clock.ahead_s)) == ([], error_s)
     with pytest.raises(DoubtfulTime, match=f"clock was 12 ?s {'behind' if error_s < 0 else 'ahead of'}"):
-        _read_revision(encode(_revision_at(node.world.store, Time(unix_ms=node.made_ms[wrong[2]]))))
+        _read_revision(encode(_revision_at(node.world.store, Time(unix_ms=node.made_ms[wrong[4]]))))
     node.world.restart()
     node.is_away = True
     node.boot(1000 * error_s)
@@ -211,55 +205,45 @@ def test_clock_that_gains_is_noted_within_seconds() -> None:
     assert node.actor._clock.ahead_s
 
 
-@pytest.mark.parametrize("error_ms", [0, -20_000, YEAR_MS])
-@pytest.mark.parametrize("relative", ["same timeline", "descendant", "drill beside its writes", "stranger"])
-def test_no_time_is_answered_at_which_only_a_relative_has_written(relative: str, error_ms: int) -> None:
-    node = Node()
-    world = node.world
-    node.lineage = lineage = (EMPTY_LINEAGE[0].named(1, 1),)
+@pytest.mark.parametrize("shares_clock", [False, True])
+@pytest.mark.parametrize("has_bucket", [False, True])
+@pytest.mark.parametrize("how", ["start", "start at the time of the image", "start a year ahead", "resume"])
+def test_no_time_is_answered_at_which_a_rollback_can_have_lost_writes(
+    how: str, *, has_bucket: bool, shares_clock: bool
+) -> None:
+    """Nothing else shows them here: their files can be late, lost or damaged."""
+    node = Node(shares_clock=shares_clock)
     node.boot(0)
+    node.run(700)
     before = node.run(30)
-    node.run(700, writes=False)
-    node.stop()
-    stranger = (EMPTY_LINEAGE[0].named(2, 1),)
-    about = About(keep_ms=1, lineage={"descendant": lineage + stranger, "stranger": stranger}.get(relative, lineage))
-    other, node.foreign = GENERATION._replace(began_ms=node.true_ms), world.point._replace(term=99)
-    node.true_ms += 60_000
-    world.archive.write_about(History(other, []), about)
-    world.archive.write_log(other, [world.entries[-1]._replace(term=99)], node.foreign)
-    node.made_ms[0] = node.true_ms
-    if relative.startswith("drill"):
-        world.bucket.stored_ms |= {name: 1 for name in world.bucket if name.startswith(other.folder)}
-    else:  # an added file shows nothing
-        log = world.history().logs[0]
-        world.bucket.put(f"{log.name.rsplit('-', 2)[0]}-4-00000000.zst", b"junk")
-    node.boot(error_ms)
-    node.run(5, writes=False)
-    node.boot(0)
+    node.is_away, node.made_ms[0] = not has_bucket, node.true_ms + 30_000
+    if how == "resume":
+        node.pause(60_000)
+        node.step(0)
+    else:
+        node.true_ms += 60_000
+        node.boot({"start": 0, "start a year ahead": YEAR_MS}.get(how, -79_000))
+        node.run(5)
+        assert node.in_history(0) is None or how == "start at the time of the image"
+        node.boot(0)
+    node.run(65, writes=False)
+    node.is_away = False
     after = node.run(30)
-    is_lost = relative in ("same timeline", "descendant")
-    assert len([each for each in unpack_errors(world.store.clock_errors) if each.from_ms]) == is_lost
-    if is_lost or not error_ms:
-        assert (node.in_history(0), node.in_backup(0)) == (None if is_lost else before[-1],) * 2
+    assert (node.in_history(0), node.in_backup(0)) == (None, None)
     assert node.exact([before[1], after[2]]) == [before[1], after[2]]
 
 
-@pytest.mark.parametrize("beyond", [0, 9])
-def test_note_of_late_writes_that_the_log_lacks_is_a_gap(beyond: int) -> None:
+def test_refusal_in_a_gap_names_the_revision_before_it() -> None:
     node = Node()
     node.boot(0)
-    node.run(10)
-    node.is_away = True
-    revision = node.run(5)[-1]
-    node.world.archive.write_note(GENERATION, "late", node.world.point.index + beyond)
-    node.is_away = False
+    last = node.run(30)[-1]
     node.boot(0)
-    node.run(10)
-    assert any(each.from_ms for each in unpack_errors(node.world.store.clock_errors)) == bool(beyond)
-    assert (last_rollback(node.world.store) is not None) == bool(beyond)
-    if beyond:
-        with pytest.raises(DoubtfulTime, match="can have lost writes"):
-            _read_revision(encode(_revision_at(node.world.store, Time(unix_ms=node.made_ms[revision] + 2500))))
+    node.run(30)
+    unix_ms = node.made_ms[last] + 10_000
+    with pytest.raises(DoubtfulTime, match=f"has a gap at that time.* give revision {last},"):
+        _read_revision(encode(_revision_at(node.world.store, Time(unix_ms=unix_ms))))
+    with pytest.raises(ArchiveError, match=rf"in a gap .*\(revision {last}\)"):
+        node.world.replay().point_at(GENERATION, Target(unix_ms=unix_ms))
 
 
 @pytest.mark.parametrize("shares_clock", [False, True], ids=["measured", "taken back"])
@@ -511,7 +495,7 @@ def test_time_is_exact_or_refused_after_any_accidents(seed: int) -> None:
 
 @given(
     st.lists(
-        st.builds(ClockError, st.integers(0, 99), st.integers(1, 200), st.integers(-9, 9), st.just(0), st.just(0)),
+        st.builds(ClockError, st.integers(0, 99), st.integers(1, 200), st.integers(-9, 9), st.just(0)),
         max_size=300,
     )
 )
@@ -523,7 +507,7 @@ def test_many_errors_are_merged_once_and_none_is_forgotten(errors: list[ClockErr
     assert all(each in kept or (kept[0].after <= each.after and each.last <= kept[0].last) for each in errors)
 
 
-@pytest.mark.parametrize("body", [b"", b"\x02" + bytes(16), ClockCheck(b"x").pack(), ClockCheck(bytes(4040)).pack()])
+@pytest.mark.parametrize("body", [b"", b"\x02" + bytes(16), ClockCheck(b"x").pack(), ClockCheck(bytes(3232)).pack()])
 def test_malformed_check_is_refused(body: bytes) -> None:
     with pytest.raises(Corruption):
         ClockCheck.unpack(body)

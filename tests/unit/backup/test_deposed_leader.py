@@ -13,7 +13,6 @@ import pyrage
 import pytest
 
 from actors.backup.actor import SOON_MS, STOP_MS_MAX, STOP_WITHOUT_DISK_MS_MAX, BackupActor
-from actors.backup.clock import RECORDING_MS
 from actors.backup.pace import Pace
 from actors.runtime.actor import Source
 from actors.runtime.effects import Effect, Halt, Log, RunInBackground, Send
@@ -682,7 +681,7 @@ def test_leader_reports_a_late_note_that_is_not_of_its_log_or_is_all_that_is_lef
     if is_emptied:
         leader.bucket.clear()
     leader.store.archive.write_note(GENERATION, "late", 999)
-    assert any(logged in repr(each) for each in leader.run(RECORDING_MS + 2000) if isinstance(each, Log))
+    assert any(logged in repr(each) for each in leader.run(2000) if isinstance(each, Log))
 
 
 @pytest.mark.parametrize(("noted_ms", "name"), [(500, 1000), (5000, 5001), (10**14 - 1, 1000)])

@@ -57,13 +57,15 @@ def test_pace_of_a_compaction_changes_no_hash_whatever_the_clocks_do(seed: int) 
         driver.apply(EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode())
     for _ in range(80):
         unix_ms += rng.choice([1, 1, 1, -1]) * rng.choice([1, 500, 500, 5000, 60_000, 7_200_000, 10**9])
-        step, is_doubtful, back = rng.randrange(7), rng.random() < 0.2, rng.randrange(3)
+        step, is_doubtful, back = rng.randrange(8), rng.random() < 0.2, rng.randrange(3)
         for driver in drivers:
             driver.unix_ms, driver.is_doubtful, store = unix_ms, is_doubtful, driver.store
             if step == 0:
                 driver.compact(max(store.revision - back, 1))
             elif step == 1:
                 store.begin_gap(store.revision)
+            elif step == 7:
+                driver.apply(EntryKind.NOOP, b"")
             elif step == 2:
                 driver.v2(V2Command(V2Action.SET, b"/%d" % back, b"v", now_ns=1))
             else:

@@ -320,7 +320,6 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_time_jumped_timestamp_seconds": "Unix time to which the members' time has last jumped.",
             "actd_time_doubtful_revision": "The last revisions whose times are doubtful, `from` and `to`.",
             "actd_time_doubtful_until_timestamp_seconds": "Unix time since which times are sure again; 0: not yet.",
-            "actd_rollback_timestamp_seconds": "Unix times between which the backup shows writes that the log lacks.",
             "actd_recent_leader_changes": "Leader changes in the last ten minutes.",
             "actd_recent_fsync_seconds": "Median of the log's last syncs; absent if ten minutes had hardly any.",
             "actd_election_timeout_seconds": "The election timeout of this member.",
