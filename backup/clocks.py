@@ -44,15 +44,17 @@ def measurements(history: History) -> list[Measurement]:
 
 
 def unmeasured(history: History) -> list[Measurement]:
-    """Return the files of each term that has uploaded writes, and no note. Before the first note, that is 0.3."""
-    terms = {each.at.term for each in measurements(history)}
-    first = min(terms, default=history.end.term)
+    """Return the files of each epoch that has uploaded writes, and no note. Before the first note, that is 0.3."""
+    epochs = {each.at.epoch for each in measurements(history)}
+    first = min(epochs, default=history.end.epoch)
     merged, found = {log.last for log in history.logs if log.level}, []
-    for term, group in groupby(pairwise(history.points), key=lambda pair: pair[1].term):
+    for epoch, group in groupby(pairwise(history.points), key=lambda pair: pair[1].epoch):
         pairs = list(group)
-        # The writes in a merged file can all be of earlier terms.
-        own = [(before, at) for before, at in pairs if before.term == term or at not in merged]
-        if term > first and term not in terms and any(at.revision > before.revision for before, at in own):
+        # The writes in a merged file can all be of earlier epochs. Doubtful ones need no note.
+        own = [
+            (before, at) for before, at in pairs if (before.epoch == epoch or at not in merged) and not at.is_doubtful
+        ]
+        if epoch > first and epoch not in epochs and any(at.revision > before.revision for before, at in own):
             found.append(Measurement(pairs[0][0], pairs[-1][1], None))
     return found
 

@@ -64,6 +64,11 @@ class Point(NamedTuple):
         return self.doubts % 2 == 1
 
     @property
+    def epoch(self) -> tuple[int, int]:
+        """One clock has stamped all entries of an epoch, without a jump."""
+        return self.term, self.doubts
+
+    @property
     def text(self) -> str:
         return f"{self.index:012}-t{self.term}-r{self.revision}-{self.unix_ms}{f'd{self.doubts}' * bool(self.doubts)}"
 

@@ -68,7 +68,9 @@ class Clock:
         self._unnoted: list[Measurement] = []
         """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
         self._inherited: tuple[int, Point] | None = None
-        """Of the writes that earlier leaders have not uploaded: the time of the first one or 0, and their end."""
+        """Of the writes that earlier leaders have not uploaded: the time of the first one, and their end.
+
+        That is 0 if it is unknown, or if nobody has measured in the epoch of one of them."""
         self._tasks, self._archive, self._retry_ms, self._interval_ms = tasks, archive, retry_ms, interval_ms
         self._offset_ms: int | None = None
         """From the monotonic clock to the members' time, while that is sure."""
@@ -95,11 +97,13 @@ class Clock:
         """Take raft's answer that leads to `last`. `written` is the index of the last write of a client."""
         before = max(self._last, self._since)
         # The end of a lease counts too. Hash checks wait for the next upload, so they can be old.
-        inherited = (each for each in entries if each.term < self._term and time_of(each) and is_needed([each]))
+        inherited = [each for each in entries if each.term < self._term and time_of(each) and is_needed([each])]
         if read.is_cut and before.term < self._term and last.revision > before.revision:
             self._inherited = 0, last
-        elif write := next(inherited, None):
-            self._inherited = self._inherited[0] if self._inherited else time_of(write) or 0, last
+        elif inherited:
+            is_measured = all(self._has_note((term, last.doubts)) for term in {each.term for each in inherited})
+            first_ms = self._inherited[0] if self._inherited else time_of(inherited[0]) or 0
+            self._inherited = first_ms * is_measured, last
         self._offset_ms = read.unix_ms - self._tasks.now if read.unix_ms is not None and read.is_sure else None
         for at in [at for at, each in enumerate(entries) if has_jumped_time(each)][-1:]:
             if max(self._written, last_write(entries[:at])) > self._since.index:
@@ -187,7 +191,16 @@ class Clock:
     @property
     def _needs_probe(self) -> bool:
         """Whether the clock has stepped, or raft's last answer has waited."""
-        return self._vouched_ms is None or abs((self._offset_ms or 0) - self._vouched_ms) > STEP_MS_MAX
+        has_stepped = self._vouched_ms is None or abs((self._offset_ms or 0) - self._vouched_ms) > STEP_MS_MAX
+        return has_stepped or self._lacks_note
+
+    @property
+    def _lacks_note(self) -> bool:
+        """Each epoch gets one, also with the same result, or its writes count as `unmeasured`."""
+        return not (self._last.is_doubtful or self._has_note(self._last.epoch))
+
+    def _has_note(self, epoch: tuple[int, int]) -> bool:
+        return any(each.at.epoch == epoch and each.ahead_ms is not None for each in reversed(self._measured))
 
     @property
     def _has_writes(self) -> bool:
@@ -220,7 +233,7 @@ class Clock:
         ahead_ms = (
             middle_ms if took_ms <= PROBE_MS_MAX else self._nearest_ms(offset_ms - stored_ms, began, self._tasks.now)
         )
-        if self._differs(ahead_ms):
+        if self._differs(ahead_ms) or self._lacks_note:
             yield from self._catch_up()
             if self._offset_ms is None or abs(self._offset_ms - offset_ms) > OFFSET_NOISE_MS:
                 return False  # the clock has jumped, the machine was suspended, or raft's answer has waited

@@ -233,6 +233,34 @@ def test_no_time_is_answered_at_which_a_rollback_can_have_lost_writes(
     assert node.exact([before[1], after[2]]) == [before[1], after[2]]
 
 
+@pytest.mark.parametrize("is_uploaded", [False, True])
+def test_writes_after_a_step_that_no_leader_has_measured_answer_no_time(*, is_uploaded: bool) -> None:
+    node = Node()
+    node.boot(0)
+    before = node.run(700)
+    node.hanging = "clock" if is_uploaded else "log"
+    node.actor._clock._archive = Mock(write_note=Mock(side_effect=BucketFailed("refused")))
+    node.step(15_000)
+    wrong = node.run(100)[-6:]
+    node.hanging = ""
+    node.boot(15_000)
+    node.run(30)
+    assert (node.exact(before[1:3]), node.exact(wrong)) == (before[1:3], [])
+
+
+def test_writes_of_a_leader_that_has_never_measured_answer_no_time_however_they_are_stamped() -> None:
+    node = Node()
+    node.boot(0)
+    node.run(20)
+    node.is_away = True
+    node.boot(20_000)
+    wrong = node.run(5)
+    node.is_away = False
+    node.boot(0)
+    node.run(30)
+    assert node.exact(wrong) == []
+
+
 def test_refusal_in_a_gap_names_the_revision_before_it() -> None:
     node = Node()
     node.boot(0)
