@@ -33,11 +33,11 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile, is_of_medium
 from storage.engine.engine import Engine
-from storage.kept_data import delete_behind
 from storage.scrub import scrub_slices
 from storage.snapshot_dirs import (
     DOUBTED_FILE,
     PARTIAL_SUFFIX,
+    RECEIVED_FILE,
     STAGE_DIR,
     partial_path,
     safe_name,
@@ -331,7 +331,7 @@ class SnapshotReceiver:
         self._reading: Generator[None, None, int] | None = None
         """Set when all files have arrived."""
         self._arrived_at = Millis(0)
-        self._staged = False
+        self._staged = self._lacks_room = False
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
         self._handlers.add(lifecycle.StopActor, self._on_stop)
         self._handlers.add(peer.OfferSnapshot, self._on_offer)
@@ -361,13 +361,11 @@ class SnapshotReceiver:
         self._files = tuple((safe_name(name), size, crc) for name, size, crc in offer.files)
         self._delete_partial()
         self._disk.remove_tree(stage_path(self._snapshot))
-        needed = sum(size for _, size, _ in self._files)
-        if needed > self._disk.free_bytes():  # that store would stay until this member has caught up
-            delete_behind(self._disk)
-        free = self._disk.free_bytes()
+        needed, free = sum(size for _, size, _ in self._files), self._disk.free_bytes()
         if self._is_repair:  # the damaged data is kept, so the alarm NOSPACE would follow and last
             free = max(0, min(free, self.spare_bytes()))
         if needed > free:
+            self._lacks_room = True
             raise DiskFailed(f"the snapshot has {needed} bytes, and the disk has room for {free}: make room")
         self._disk.make_dir(partial_path(self._snapshot))
 
@@ -469,6 +467,7 @@ class SnapshotReceiver:
         # Opening has created files, which are not synced.
         for name in sorted(set(self._disk.list(partial)) - {name for name, _, _ in self._files}):
             self._disk.remove(f"{partial}/{name}")
+        self._disk.open(f"{partial}/{RECEIVED_FILE}", create=True).close()
         self._disk.sync_dir(partial)
         self._disk.rename(partial, stage_path(self._snapshot))
         self._disk.sync_dir(STAGE_DIR)
@@ -494,7 +493,7 @@ class SnapshotReceiver:
             self._delete_partial()
         return [
             Log("warning", "snapshot_receive_failed", {"reason": reason}),
-            Send("raft", raft_applier.SnapshotReceiveFailed(reason=reason)),
+            Send("raft", raft_applier.SnapshotReceiveFailed(reason=reason, lacks_room=self._lacks_room)),
             self._progress("refused"),
             Halt(reason),
         ]

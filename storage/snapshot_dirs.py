@@ -13,6 +13,8 @@ from storage.engine.disk import Disk
 
 DOUBTED_FILE: Final = "DOUBTED"
 """In a snapshot: its source differs from another member, and nobody knows yet who is right."""
+RECEIVED_FILE: Final = "RECEIVED"
+"""In a snapshot that has arrived, until it is verified. Its origin alone can be this very member."""
 STORE_DIR: Final = "store"
 SNAPSHOT_DIR: Final = "snapshots"
 STAGE_DIR: Final = "stage"

@@ -77,6 +77,7 @@ from protocol.messages.raft_applier import (
     ServeLeaseRequests,
     ServeReads,
     SnapshotInstalled,
+    SnapshotReceiveFailed,
     StoreDamageFound,
     StoreFlushed,
     StoreJobFailed,
@@ -88,7 +89,7 @@ from protocol.messages.raft_applier import (
 )
 from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT, NOSPACE
-from protocol.types import Incarnation, Index, MemberId, Millis, Revision, Term
+from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.alarms import alarm_name
 from storage.engine.disk import Disk
@@ -275,6 +276,7 @@ class ApplierActor:
         handlers.add(DropCalls, self._on_drop_calls)
         handlers.add(ScrubStore, lambda _message: self._scrub.hurry(self._scheduler.now))
         handlers.add(DirectoryBound, self._predecessor.on_bound)
+        handlers.add(SnapshotReceiveFailed, lambda _message: self._predecessor.make_room(self.store))
         handlers.add(OpenStore, self._on_open_store)
         handlers.add(OwnLeadershipChanged, self._on_own_leadership_changed)
         handlers.add(ServeLeaseRequests, self._on_serve_lease_requests)
@@ -460,6 +462,7 @@ class ApplierActor:
     def _use(self, store: MvccStore) -> None:
         self.store, self._scheduler.clock = store, store.engine.timings.clock
         store.sorted_bytes_max = self._config.limits.max_sorted_bytes
+        store.is_received = self._damage.is_received
         self._is_store_lost = self._is_store_empty = self._is_walk_blocked = False
         self._walk_began = None
         self._event_publisher.store_opened(store)
@@ -478,7 +481,8 @@ class ApplierActor:
         is_damaged = self._damage.known is not None
         is_unshared = self.store is not None and not is_damaged and (is_disputed or self._is_unshared(message.stage))
         is_unshared |= self.store is not None and message.is_contradicted
-        is_witness = self._is_witness(message.sender) and not is_damaged and (is_disputed or not is_unshared)
+        has_data = self.store is not None and (self.store.revision > 1 or self.store.auth.revision > 1)
+        is_witness = has_data and not is_damaged and (is_disputed or not is_unshared)
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
         self._hash_checks.cancel()
@@ -517,10 +521,6 @@ class ApplierActor:
             Log("info", "snapshot_installed", {"index": store.applied, "revision": store.revision}),
         ]
         return effects + self._handle_after_entry()
-
-    def _is_witness(self, source: MemberId) -> bool:
-        store = self.store
-        return store is not None and store.revision > 1 and not (store.is_copy and store.origin == source)
 
     def _is_unshared(self, stage: str) -> bool:
         """Whether the store has writes that the snapshot lacks, because that is of older copies with a quorum."""
@@ -586,6 +586,7 @@ class ApplierActor:
     def _on_confirmed(self, message: StoreCompared, store: MvccStore) -> list[Effect]:
         if message.result == "verified":
             store.verified()
+            self._damage.note_verified()
         log = Log("info", f"copy_{message.result}", {"check": message.number, "missing": len(message.missing)})
         compared = CopyCompared(missing=message.missing)
         return [Send("raft", compared), self._reports.update_gateway(store, self._scheduler.now), log]

@@ -16,7 +16,7 @@ from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import UNREADABLE
 from storage.kept_data import BEHIND_FILE, Unshared, move_aside, note_story, read_stories
-from storage.snapshot_dirs import DOUBTED_FILE, STORE_DIR, stage_path
+from storage.snapshot_dirs import DOUBTED_FILE, RECEIVED_FILE, STORE_DIR, stage_path
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
 UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
@@ -53,6 +53,15 @@ class OwnDamage:
     def is_unagreed(self) -> bool:
         """As `HashComputed.is_unagreed`."""
         return self._disk.exists(UNAGREED_FILE)
+
+    @property
+    def is_received(self) -> bool:
+        return self._disk.exists(f"{STORE_DIR}/{RECEIVED_FILE}")
+
+    def note_verified(self) -> None:
+        with suppress(DiskFailed):  # it is verified again after the next start
+            if self.is_received:
+                self._disk.remove(f"{STORE_DIR}/{RECEIVED_FILE}")
 
     def is_doubted(self, stage: str) -> bool:
         """Whether this store, or the source of a staged snapshot, has differed from another member."""

@@ -129,6 +129,13 @@ class Predecessor:
         if folder and (folder, Damage.REMOVED) in [(each.kept, each.damage) for each in read_stories(self._disk)]:
             self.note_only_witness()  # after a recovery all other stores are copies of one
 
+    def make_room(self, store: MvccStore | None) -> list[Effect]:
+        """Compare the stores that were only behind now: they would wait for a check, and that for the next snapshot."""
+        if store is not None and behind_folders(self._disk):
+            self.cancel()
+            self.store_opened(store, spare_bytes=0)
+        return []
+
     def _compare_at_once(self, folder: str, copy: Engine) -> None:
         """Mark the store of `folder` if it contradicts the copy. Nothing is applied meanwhile."""
         with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old, classifying(old):
@@ -152,10 +159,14 @@ class Predecessor:
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
         self._is_only_witness = True
-        for folder in uncompared_folders(self._disk):
-            if self._awaits(folder) and not self._has_no_other(folder):
-                with suppress(DiskFailed):
+        for folder in (*uncompared_folders(self._disk), *unshared_folders(self._disk)):
+            with suppress(DiskFailed):
+                if (self._awaits(folder) or self._has_contradicted(folder)) and not self._has_no_other(folder):
                     write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
+
+    def _has_contradicted(self, folder: str) -> bool:
+        mark = read_mark(self._disk, folder)
+        return mark is not None and mark.reason.startswith(CONTRADICTED)
 
     def confirm(self, store: MvccStore, verify: Callable[[], list[Effect]]) -> list[Effect]:
         """Call `verify` unless an only witness is still being compared, or is marked for a contradiction.

@@ -143,7 +143,7 @@ class SnapshotScheduler:
         handlers.add(
             raft_applier.CheckpointDamaged, lambda found, _core, _now: self._actor.emit(Send("applier", found))
         )
-        handlers.add(raft_applier.SnapshotReceiveFailed, self._repair.on_receive_failed)
+        handlers.add(raft_applier.SnapshotReceiveFailed, self._on_receive_failed)
         handlers.add(raft_applier.SnapshotStaged, self._on_staged)
         handlers.add(raft_applier.SnapshotInstalled, self._on_installed)
 
@@ -317,6 +317,11 @@ class SnapshotScheduler:
         """Pass a probe on to the receiver of its transfer."""
         if self._receiving == (sender, probe.transfer):
             self._actor.emit(Send("snapshot_receiver", probe))
+
+    def _on_receive_failed(self, message: raft_applier.SnapshotReceiveFailed, core: Raft, now: Millis) -> None:
+        self._repair.on_receive_failed(message, core, now)
+        if message.lacks_room:
+            self._actor.emit(Send("applier", message))
 
     def _on_staged(self, message: raft_applier.SnapshotStaged, core: Raft, _now: Millis) -> None:
         self._end_receiving(core.now, succeeded=True)

@@ -284,9 +284,13 @@ class SnapshotInstalled(LocalMessage):
 
 
 class SnapshotReceiveFailed(LocalMessage):
-    """The receiver has given up a snapshot. `reason` is for the operator."""
+    """The receiver has given up a snapshot. `reason` is for the operator.
+
+    If it `lacks_room`, the applier compares the stores that were only behind, and deletes those that agree.
+    """
 
     reason: str
+    lacks_room: bool = False
 
 
 class SnapshotStaged(LocalMessage):

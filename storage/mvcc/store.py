@@ -110,6 +110,8 @@ class MvccStore(CommandHandlers):
         It is a row, so every checkpoint has it, and no crash can part a copy from the name of its source."""
         self.kin = int.from_bytes(origin[9:], "big")
         """The `database_id` of a store that release 0.3 can have copied, which noted no origin; 0 once verified."""
+        self.is_received = False
+        """It has come as a snapshot, and is not verified yet; set by the owner."""
         self.is_unconfirmed = False
         """The store that this one has replaced can be its only witness, and differs or is not compared yet."""
         self._to_skip = rows_to_skip(engine)
@@ -127,7 +129,7 @@ class MvccStore(CommandHandlers):
     @property
     def is_copy(self) -> bool:
         """Whether this store is a copy of another member's that is not verified yet."""
-        return self.version >= V0_4 and self.origin not in (NO_MEMBER, self._member)
+        return self.version >= V0_4 and (self.is_received or self.origin not in (NO_MEMBER, self._member))
 
     @property
     def is_doubted(self) -> bool:
@@ -147,6 +149,7 @@ class MvccStore(CommandHandlers):
     def verified(self) -> None:
         """Record that this store is a witness of its own from now on."""
         self._write_between_entries(self._with_origin(self._member))
+        self.is_received = False
 
     def note_source(self, member: MemberId) -> None:
         """Record from whom a copy without an origin has come, or it would be a witness when the version rises."""

@@ -6,7 +6,9 @@ import pytest
 from test_sim_repair import run, started, wipe
 
 from actors.applier.damage import UNREADABLE_FILE
+from actors.runtime.actor import Source
 from protocol.commands import CommandKind
+from protocol.messages.raft_applier import SnapshotReceiveFailed
 from protocol.protobuf.auth_pb2 import Role
 from protocol.protobuf.rpc_pb2 import CORRUPT, LeaseGrantRequest
 from protocol.types import NO_MEMBER, LeaseId
@@ -247,10 +249,10 @@ def test_store_that_was_behind_is_deleted_only_if_its_successor_is_confirmed(
     assert store_of(behind).is_corrupt == is_wrong
 
 
-def test_unverified_copy_is_kept_as_a_witness_against_another_source() -> None:
+@pytest.mark.parametrize("is_of_leader", [False, True])
+def test_unverified_copy_is_kept_as_a_witness(*, is_of_leader: bool) -> None:
     world, leader, behind, third = cluster()
-    store_of(behind).note_source(third.member)
-    store_of(behind).engine.flush()
+    set_origin(behind, leader if is_of_leader else third)
     behind.lose_power("script")
     for key in (b"c", b"d", b"e"):
         put(world, key)
@@ -259,6 +261,43 @@ def test_unverified_copy_is_kept_as_a_witness_against_another_source() -> None:
     behind.boot()
     run(world, 30)
     assert unshared_folders(behind.disk) == ["damaged.1"]
+
+
+def set_origin(node: SimNode, source: SimNode) -> None:
+    store = store_of(node)
+    store._write_between_entries(store._with_origin(source.member))
+    store.engine.flush()
+
+
+def test_copy_that_returns_to_its_origin_is_still_a_copy() -> None:
+    world, leader, behind, third = cluster()
+    behind.lose_power("script")
+    for key in (b"c", b"d", b"e"):
+        put(world, key)
+    third.lose_power("script")
+    set_origin(leader, behind)
+    falsify(leader)
+    behind.boot()
+    run(world, 30)
+    assert store_of(behind).is_corrupt
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_store_that_was_behind_makes_room_for_a_snapshot_only_if_it_agrees(*, is_wrong: bool) -> None:
+    world, leader, behind, third = cluster()
+    behind.lose_power("script")
+    for key in (b"c", b"d", b"e"):
+        put(world, key)
+    if is_wrong:
+        falsify(leader)
+    behind.boot()
+    assert world.run_until(world.now_us + 30_000_000, lambda: world.counts["log_snapshot_installed"] > 1)
+    assert behind.disk.exists("damaged.1")
+    for node in (leader, third):
+        node.lose_power("nothing verifies the copy")
+    applier = behind.processes["applier"].actor
+    applier.handle(SnapshotReceiveFailed(reason="", lacks_room=True), Source("raft"), applier._scheduler.now)
+    assert behind.disk.exists("damaged.1") == bool(unshared_folders(behind.disk)) == is_wrong
 
 
 def test_verified_copy_is_a_witness() -> None:

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from actors.applier.damage import UNAGREED_FILE
-from actors.applier.predecessor import Predecessor
+from actors.applier.predecessor import CONTRADICTED, Predecessor
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from backup.replay import begin_new_cluster
@@ -27,7 +27,16 @@ from protocol.v2 import V2Action, V2Command, encode_v2_command
 from protocol.versions import V0_4
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from storage.kept_data import BEHIND_FILE, LOGGED_FILE, MARK_FILE, Unshared, move_aside, read_mark, write_mark
+from storage.kept_data import (
+    BEHIND_FILE,
+    COMPARED_FILE,
+    LOGGED_FILE,
+    MARK_FILE,
+    Unshared,
+    move_aside,
+    read_mark,
+    write_mark,
+)
 from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STAGE_DIR
@@ -299,6 +308,17 @@ def test_store_whose_room_is_needed_is_compared_first_and_holds_only_that_copy(t
         assert ("the present one agrees" in compare(tmp_path, copy)) == (value == "900")
         predecessor.cancel()
         assert predecessor.confirm(copy, lambda: [Mock()])
+
+
+def test_contradiction_from_before_the_first_check_holds_a_copy_without_another_witness(tmp_path: Path) -> None:
+    """So it is at cluster version 0.3."""
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    with closing((copy := store_with(tmp_path, "store", [put("last", "900")])).engine):
+        (tmp_path / KEPT / COMPARED_FILE).touch()
+        write_mark(PosixDisk(tmp_path), KEPT, Unshared(0, 0, 0, f"{CONTRADICTED} another value"))
+        predecessor = Predecessor(PosixDisk(tmp_path), Mock(), lambda: 0, InternalErrors(ActorMetrics()))
+        predecessor.note_only_witness()
+        assert (predecessor.confirm(copy, lambda: [Mock()]), copy.is_unconfirmed) == ([], True)
 
 
 def test_store_whose_room_is_needed_stays_if_the_copy_cannot_be_read(tmp_path: Path) -> None:

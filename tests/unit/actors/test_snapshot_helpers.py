@@ -25,10 +25,8 @@ from protocol.messages import peer, raft_applier
 from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft.configuration import Configuration
-from storage.engine.disk import write_file
 from storage.engine.engine import Engine, Timings
-from storage.kept_data import BEHIND_FILE, Unshared, write_mark
-from storage.snapshot_dirs import STAGE_DIR, STORE_DIR, partial_path, replace_store, snapshot_path, stage_path
+from storage.snapshot_dirs import RECEIVED_FILE, STORE_DIR, partial_path, replace_store, snapshot_path, stage_path
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 LEADER, FOLLOWER = MemberId(1), MemberId(2)
@@ -162,7 +160,7 @@ def test_snapshot_is_staged_despite_lost_duplicated_and_reordered_messages(seed:
         raft_applier.SnapshotStaged(stage="s", index=Index(70), term=Term(4), configuration=WHO, sender=LEADER)
     ]
     transfer.to_disk.crash()
-    assert transfer.stage() == CONTENT
+    assert transfer.stage() == CONTENT | {RECEIVED_FILE: b""}
     assert not transfer.to_disk.exists(partial_path("s"))
 
 
@@ -175,10 +173,10 @@ def test_received_snapshot_keeps_its_name_in_a_power_cut_that_loses_all_that_is_
         answers = transfer.deliver(transfer.answer(answers))
         assert answers, "the transfer goes on"
     disk.crash()
-    assert transfer.stage() == CONTENT
+    assert transfer.stage() == CONTENT | {RECEIVED_FILE: b""}
     replace_store(disk, "s")
     disk.crash()
-    assert disk.list(STORE_DIR) == sorted(CONTENT)
+    assert disk.list(STORE_DIR) == sorted([*CONTENT, RECEIVED_FILE])
 
 
 def test_sender_waits_after_window_chunks() -> None:
@@ -243,20 +241,6 @@ def test_snapshot_that_does_not_fit_the_disk_is_refused_before_its_first_chunk()
     transfer.to_disk.capacity_bytes = 3 * CHUNK_BYTES
     assert [answer.state for answer in transfer.accept(transfer.offered())] == ["refused"]  # type: ignore[attr-defined]
     assert "make room" in transfer.halts[0].reason
-
-
-@pytest.mark.parametrize("is_marked", [False, True])
-def test_a_store_that_was_only_behind_makes_room_for_the_next_snapshot(is_marked: bool) -> None:
-    transfer = Transfer()
-    disk, size = transfer.to_disk, sum(map(len, CONTENT.values()))
-    disk.make_dir(STAGE_DIR)
-    disk.make_dir(f"damaged.1/{STORE_DIR}")
-    write_file(disk, f"damaged.1/{BEHIND_FILE}", bytes(size))
-    if is_marked:
-        write_mark(disk, "damaged.1", Unshared(0, 0, 0, "contradicted"))
-    disk.capacity_bytes = size * 3 // 2
-    transfer.accept(transfer.offered())
-    assert (bool(transfer.halts), disk.exists("damaged.1")) == (is_marked, is_marked)
 
 
 def test_copy_beside_a_damaged_store_leaves_the_room_on_which_the_alarm_rests() -> None:
