@@ -317,7 +317,7 @@ def _revision_at(store: MvccStore, time: Time) -> RevisionAt:
     ]
     between = min([first, *[each.after for each in errors]]), last and max([last, *[each.last for each in errors]])
     if first != last:
-        is_gap = between == (first, first + 1) and is_in_gap(store.engine, store.state(), first, time.unix_ms)
+        is_gap = last == first + 1 and not errors and is_in_gap(store.engine, store.state(), first, time.unix_ms)
         return RevisionAt(between=between, is_gap=is_gap)
     return (
         RevisionAt(between=between, by_cluster=last, ahead_ms=errors[0].ahead_ms)

@@ -253,9 +253,9 @@ def test_writes_of_a_leader_that_has_never_measured_answer_no_time_however_they_
     node.boot(0)
     node.run(20)
     node.is_away = True
-    node.boot(20_000)
-    wrong = node.run(5)
-    node.is_away = False
+    node.boot(4000)
+    wrong = node.run(8)
+    node.is_away, node.true_ms = False, node.true_ms - 15_000  # a short stop
     node.boot(0)
     node.run(30)
     assert node.exact(wrong) == []
