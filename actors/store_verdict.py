@@ -44,6 +44,8 @@ class StoreEvidence(NamedTuple):
     """A learner has not, and it can be the witness that decides."""
     have_voters_agreed: bool = False
     """They have one hash, so only learners object."""
+    knows_origins: bool = True
+    """At cluster version 0.3 the hashes have none, so those that agree can be a store and its copies."""
     is_postponed: bool = False
     """A copy has just failed, or has taken longer than the entries could wait."""
 
@@ -70,6 +72,8 @@ def judge_store(evidence: StoreEvidence) -> StoreVerdict:
         return StoreVerdict.KEEP if evidence.fault is StoreFault.UNREADABLE or is_needed else StoreVerdict.STOP
     is_inconsistent = evidence.fault is StoreFault.INCONSISTENT
     if is_inconsistent or outweigh(evidence.against, evidence.agreeing, evidence.witnesses):
+        if not (is_inconsistent or evidence.knows_origins):
+            return StoreVerdict.DISPUTE
         if can_replace:
             return StoreVerdict.REPLACE
         is_final = evidence.has_source or evidence.has_all_hashes

@@ -9,6 +9,7 @@ last commit of the old log counts too, because a store can lag far behind its lo
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -27,7 +28,7 @@ from protocol.types import Index
 from protocol.versions import V0_4
 from storage.auth.store import AuthStore
 from storage.engine.disk import Disk, read_file, write_file
-from storage.engine.engine import Engine, SliceBudget
+from storage.engine.engine import LOOKUP_ROWS, Engine, SliceBudget, row_cost
 from storage.engine.errors import classifying, is_of_disk
 from storage.hash import rights_crc, superseded_by
 from storage.kept_data import (
@@ -65,7 +66,7 @@ from storage.mvcc.records import (
 )
 from storage.mvcc.stamps import doubt_of, has_open_gap, stamp_of
 from storage.mvcc.store import MvccStore, terms_of
-from storage.mvcc.values import with_value
+from storage.mvcc.values import record_bytes, with_value
 from storage.mvcc.write_batch import UnwrittenChanges
 from storage.snapshot_dirs import STORE_DIR
 from storage.v2.records import event_key, parse_event_key
@@ -119,9 +120,8 @@ class Predecessor:
         """Plan the comparison with `store`, unless it was made before."""
         if spare_bytes <= margin_bytes(store.state().size):  # the old store goes before the alarm NOSPACE hears of it
             with suppress(DiskFailed, Corruption):  # it can be the copy's, so the planned comparison decides
-                for folder in filter(self._awaits, behind_folders(self._disk)):
-                    self._compare_at_once(folder, store.engine)
-                delete_behind(self._disk)
+                folders = filter(self._awaits, behind_folders(self._disk))
+                delete_behind(self._disk, [each for each in folders if not self._compare_at_once(each, store.engine)])
         folder = self._folder()
         # At cluster version 0.3 nothing would confirm it before the rise, when several members would refuse at once.
         store.is_unconfirmed = (bool(folder) and (store.is_copy or not self._was_behind(folder))) or self._is_held()
@@ -136,9 +136,11 @@ class Predecessor:
             self.store_opened(store, spare_bytes=0)
         return []
 
-    def _compare_at_once(self, folder: str, copy: Engine) -> None:
-        """Mark the store of `folder` if it contradicts the copy. Nothing is applied meanwhile."""
+    def _compare_at_once(self, folder: str, copy: Engine) -> bool:
+        """Return whether the copy has all of the store in `folder`, or mark that. Nothing is applied meanwhile."""
         with closing(self._open_for_reading(f"{folder}/{STORE_DIR}")) as old, classifying(old):
+            if _last_of(copy).index < _last_of(old).index:
+                return False
             slices = _first_contradiction(old, copy, is_marked=False)
             try:
                 while True:
@@ -146,6 +148,7 @@ class Predecessor:
             except StopIteration as stop:
                 if stop.value:
                     write_mark(self._disk, folder, Unshared(0, 0, self._unix_ms() // 1000, _contradiction(stop.value)))
+                return not stop.value
 
     def _plan(self, store: MvccStore) -> None:
         """A snapshot or another repair can come before a comparison has ended."""
@@ -375,10 +378,7 @@ def _is_on_the_way(old: Engine, copy: Engine) -> bool:
 
 
 def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Generator[list[Effect], None, str]:
-    """Return it in words. The old store can have revisions of its own: if it `is_marked`, or by an expired lease.
-
-    No iterator of the copy outlasts its slice, or a compaction could delete the values of its rows.
-    """
+    """Return it in words. The old store can have revisions of its own: if it `is_marked`, or by an expired lease."""
     with classifying(old):
         state, (has_parted, shared_ms) = unpack_state(old.get(STATE_KEY)), _parting(old, copy)
     has_parted |= is_marked
@@ -393,19 +393,38 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         is_applied = state.applied <= copied.applied if is_past else shared > 0 and not is_marked
         if (is_past or has_parted) and _has_other_rights(old, copy, is_applied=is_applied):
             return "other users or roles"
-    budget, start = SliceBudget(copy.timings), KV
+
+    def other_value(key: bytes, row: bytes) -> str:
+        is_other = _contradicts(old, copy, key, with_value(copy, row), shared, shared_ms)
+        return f"another value for {record_key(row)[:KEY_BYTES_SHOWN]!r}" if is_other else ""
+
+    found = (yield from _first_in(copy, KV, KV_END, other_value)) or (
+        yield from _first_missing(old, copy, revision, shared)
+    )
+    if found or not shared:
+        return found
+    found = yield from _first_in(copy, LOG, log_key(shared + 1, 0), partial(_other_version, old, copy))
+    found = found or (yield from _first_in(copy, LEASE, LEASE_END, partial(_other_ttl, old)))
+    return found or (yield from _first_event(old, copy, shared))
+
+
+def _first_in(
+    copy: Engine, start: bytes, end: bytes, difference: Callable[[bytes, bytes], str]
+) -> Generator[list[Effect], None, str]:
+    """Return the first `difference` in these rows of the copy, which lead past any damaged block of the old store.
+
+    No iterator of the copy outlasts its slice, or a compaction could delete the values of its rows.
+    """
+    budget = SliceBudget(copy.timings)
     while True:
-        for key, row in copy.scan(start, KV_END):
-            record = with_value(copy, row)
-            if _contradicts(old, copy, key, record, shared, shared_ms):
-                return f"another value for {record_key(record)[:KEY_BYTES_SHOWN]!r}"
-            if budget.is_spent_by(record, lookups=3):
+        for key, row in copy.scan(start, end):
+            if found := difference(key, row):
+                return found
+            if budget.is_spent_after(row_cost(len(row) if key[:1] == LEASE else record_bytes(row)) + 3 * LOOKUP_ROWS):
                 start = key + b"\0"
                 break
         else:
-            if (missing := (yield from _first_missing(old, copy, revision, shared))) or not shared:
-                return missing
-            return (yield from _first_changed(old, copy, shared)) or (yield from _first_ttl(old, copy, shared))
+            return ""
         yield []
 
 
@@ -420,23 +439,26 @@ def _has_other_rights(old: Engine, copy: Engine, *, is_applied: bool) -> bool:
         return True
     users = {name: (user, now.users[name]) for name, user in before.users.items() if name in now.users}
     changes = len(before.users.keys() ^ now.users.keys())
-    changes += sum(not set(later.roles) <= set(user.roles) for user, later in users.values())
+    changes += sum(len(set(later.roles) - set(user.roles)) for user, later in users.values())
+    changes += sum(before.password_since.get(name) != now.password_since.get(name) for name in users)
     changes += sum(before.roles.get(name) != now.roles.get(name) for name in before.roles.keys() | now.roles.keys())
     kept = [users[name] for name, _ in before.password_since.items() & now.password_since.items() if name in users]
     has_other_password = any(user.password != later.password for user, later in kept)
     return is_applied and (has_other_password or changes > now.revision - before.revision)
 
 
-def _first_ttl(old: Engine, copy: Engine, shared: int) -> Generator[list[Effect], None, str]:
-    """Return in words a lease or a node of v2 to which one entry has given two times to live."""
+def _other_ttl(old: Engine, key: bytes, row: bytes) -> str:
+    with _past_wrong_checksums(old):
+        own, copied = unpack_lease(old.get(key) or row), unpack_lease(row)
+        if own.granted == copied.granted and own.ttl_s != copied.ttl_s:
+            return f"another time to live for the lease {parse_lease_key(key):x}"
+    return ""
+
+
+def _first_event(old: Engine, copy: Engine, shared: int) -> Generator[list[Effect], None, str]:
+    """Return in words a node of v2 to which one entry has given two times to live."""
     budget = SliceBudget(copy.timings)
     with _past_wrong_checksums(old):
-        for key, row in old.scan(LEASE, LEASE_END):
-            own, copied = unpack_lease(row), unpack_lease(copy.get(key) or row)
-            if own.granted == copied.granted and own.ttl_s != copied.ttl_s:
-                return f"another time to live for the lease {parse_lease_key(key):x}"
-            if budget.is_spent_by(row, lookups=1):
-                yield []
         for key, row in old.scan(event_key(1), event_key(shared + 1)):
             revision, event = parse_event_key(key), copy.get(key)
             if event != row and (event or revision >= unpack_state(copy.get(STATE_KEY)).compacted):
@@ -463,16 +485,12 @@ def _first_missing(old: Engine, copy: Engine, revision: int, shared: int) -> Gen
     return ""
 
 
-def _first_changed(old: Engine, copy: Engine, shared: int) -> Generator[list[Effect], None, str]:
-    """Return in words a version of their common history that differs. Later writes can have been made from it."""
-    budget = SliceBudget(copy.timings)
+def _other_version(old: Engine, copy: Engine, key: bytes, row: bytes) -> str:
+    """Return in words that a version of their common history differs. Later writes can have been made from it."""
     with _past_wrong_checksums(old):
-        for key, row in old.scan(LOG, log_key(shared + 1, 0)):
-            copied = copy.get(key)  # none if it is compacted
-            if copied not in (None, row) and with_value(old, row) != with_value(copy, copied or row):
-                return f"another value for {record_key(row)[:KEY_BYTES_SHOWN]!r} at revision {main_and_sub(row)[0]}"
-            if budget.is_spent_by(row, lookups=1):
-                yield []
+        own = old.get(key)  # none if it is compacted
+        if own is not None and own != row and with_value(old, own) != with_value(copy, row):
+            return f"another value for {record_key(row)[:KEY_BYTES_SHOWN]!r} at revision {main_and_sub(row)[0]}"
     return ""
 
 

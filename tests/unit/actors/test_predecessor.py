@@ -37,7 +37,7 @@ from storage.kept_data import (
     read_mark,
     write_mark,
 )
-from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY
+from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY, log_key
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STAGE_DIR
 from storage.volumes import UNLIMITED_BYTES
@@ -72,6 +72,17 @@ def grant(name: str, role: str) -> list[int | bytes]:
 
 def drop(role: str) -> list[int | bytes]:
     return [CommandKind.ROLE_DELETE, rpc.AuthRoleDeleteRequest(role=role).SerializeToString()]
+
+
+def permit(key: str) -> list[int | bytes]:
+    """Add a role that may read `key`."""
+    request = rpc.AuthRoleGrantPermissionRequest(name="r", perm={"key": key.encode()})
+    return [*role("r"), CommandKind.ROLE_GRANT_PERMISSION, request.SerializeToString()]
+
+
+def password(name: str) -> list[int | bytes]:
+    request = rpc.AuthUserChangePasswordRequest(name=name, hashedPassword="BBBB")
+    return [CommandKind.USER_CHANGE_PASSWORD, request.SerializeToString()]
 
 
 def lease(ttl_s: int) -> list[int | bytes]:
@@ -133,6 +144,8 @@ TEAM = [role("team"), *(each for name in "abc" for each in (user(name, "AAAA"), 
         ([put("last", "100"), compact(302)], [put("lasu", "100"), compact(302)], "another value for b'lasu'"),
         ([delete("key 7", "key 71")], [delete("key 7")], "another value for b'key 70'"),
         ([role("reader")], [role("writer"), user("later", "AAAA")], "other users or roles"),
+        ([user("u", "AAAA"), permit("a")], [user("u", "AAAA"), permit("b"), password("u")], "other users or roles"),
+        ([user("u", "AAAA"), permit("a")], [user("u", "AAAA"), permit("a"), password("u")], ""),
         ([user("app", "AAAA")], [user("app", "AAAB"), role("later")], "other users or roles"),
         (TEAM, [*TEAM, drop("team")], ""),
         ([lease(600)], [lease(20)], "time to live for the lease 7"),
@@ -144,7 +157,8 @@ TEAM = [role("team"), *(each for name in "abc" for each in (user(name, "AAAA"), 
         *("later writes", "value", "large value", "overwritten value", "key", "the copy is behind", "rights"),
         *("skipped change of rights", "the copy is behind with rights"),
         *("deleted too much", "and compacted", "later deletion", "compacted later deletion", "skipped write"),
-        *("key before a common compaction", "deleted too little", "rights and a later user", "password"),
+        *("key before a common compaction", "deleted too little", "rights and a later user"),
+        *("rights and a later password", "later password", "password"),
         *("later deletion of a role", "lease", "time to live of v2", "no time to live", "later time to live"),
     ],
 )
@@ -319,6 +333,33 @@ def test_contradiction_from_before_the_first_check_holds_a_copy_without_another_
         predecessor = Predecessor(PosixDisk(tmp_path), Mock(), lambda: 0, InternalErrors(ActorMetrics()))
         predecessor.note_only_witness()
         assert (predecessor.confirm(copy, lambda: [Mock()]), copy.is_unconfirmed) == ([], True)
+
+
+def test_store_whose_room_is_needed_stays_beside_a_copy_that_is_not_as_far(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    (tmp_path / KEPT / BEHIND_FILE).touch()
+    (tmp_path / STAGE_DIR).mkdir()
+    opener = partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    with closing((copy := store_with(tmp_path, "store", [])).engine):
+        Predecessor(PosixDisk(tmp_path), opener, lambda: 0, InternalErrors(ActorMetrics())).make_room(copy)
+    assert (tmp_path / KEPT / "store").exists()
+
+
+def test_history_is_compared_past_a_damaged_block(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
+    get, scan = RocksEngine.get, RocksEngine.scan
+
+    def checked(engine: RocksEngine, key: bytes) -> bytes:
+        if key == log_key(5, 0) and engine is not copy.engine:
+            raise Corruption("a block has a wrong checksum")
+        return key
+
+    with (
+        closing((copy := store_with(tmp_path, "store", [put("last", "900"), put("last", "901")])).engine),
+        patch.object(RocksEngine, "get", lambda engine, key: get(engine, checked(engine, key))),
+        patch.object(RocksEngine, "scan", lambda at, *span: ((checked(at, key), row) for key, row in scan(at, *span))),
+    ):
+        assert "b'last' at revision 302" in compare(tmp_path, copy)
 
 
 def test_store_whose_room_is_needed_stays_if_the_copy_cannot_be_read(tmp_path: Path) -> None:

@@ -36,6 +36,11 @@ CASES = [
     ("two of three witnesses agree on another hash", differs(1, 2, 3), "replace"),
     ("the same, with repairs off", differs(1, 2, 3)._replace(may_repair=False), "quarantine"),
     ("the same, and both are learners", differs(1, 2, 3)._replace(has_source=False), "quarantine"),
+    (
+        "the same at cluster version 0.3, where they can be copies",
+        differs(1, 2, 3)._replace(knows_origins=False),
+        "dispute",
+    ),
     ("it is one of those two", differs(2, 1, 3), "keep"),
     ("two of five agree on another hash, and two are silent", differs(1, 2, 5, has_all_hashes=False), "keep"),
     ("a store and its unverified copy agree on another hash", differs(1, 1, 2), "dispute"),

@@ -76,7 +76,7 @@ def compared(hashes: dict[MemberId, tuple[int, MemberId]]) -> HashComparison:
         ({A: (7, A), B: (7, B), C: (7, C)}, [A, B, C], "keep keep keep"),
         ({A: (7, A), B: (8, B)}, [A, B, C], "keep keep"),
         ({A: (7, A), B: (8, B), C: (7, C)}, [A, B, C], "keep replace keep"),
-        ({A: (7, NO_MEMBER), B: (8, NO_MEMBER), C: (7, NO_MEMBER)}, [A, B, C], "keep replace keep"),  # version 0.3
+        ({A: (7, NO_MEMBER), B: (8, NO_MEMBER), C: (7, NO_MEMBER)}, [A, B, C], "keep dispute keep"),  # version 0.3
         ({A: (7, A), B: (7, A), C: (8, C)}, [A, B, C], "dispute dispute dispute"),
         ({A: (7, A), B: (8, A), C: (8, C)}, [A, B, C], "replace keep keep"),
         ({A: (7, A), B: (8, B)}, [A], "keep keep"),
@@ -106,7 +106,7 @@ def test_some_member_always_keeps_its_store(hashes: dict[MemberId, tuple[int, Me
 
 
 def log(gateway: Gateway, number: int, member: MemberId, crc: int) -> None:
-    tell(gateway, "applier", MemberHashLogged(hash=MemberHash(Index(number), member, crc)))
+    tell(gateway, "applier", MemberHashLogged(hash=MemberHash(Index(number), member, crc, member)))
 
 
 def proposed(message: object) -> list[tuple[int, bytes]]:

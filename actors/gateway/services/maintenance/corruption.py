@@ -123,6 +123,7 @@ class HashComparison:
             witnesses=self._all_witnesses(voters),
             has_all_hashes=all(voter in self.found for voter in voters),
             awaits_learner=any(each not in self.found and each not in voters for each in stores),
+            knows_origins=own.origin != NO_MEMBER,
             have_voters_agreed=len({each.crc for each in self.found.values() if each.member in voters}) == 1,
         )
 
