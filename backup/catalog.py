@@ -115,6 +115,8 @@ class About(BaseModel):
     gaps: tuple[int, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
     copied: Count = 0
     """The indexes at which its last spans and gaps have begun, and that of its last copy. They show what is gone."""
+    reached: Count = 0
+    """Its last index at the last listing. Without it, a backup that lacks all later log files would look complete."""
     served: tuple[int, ...] = Field((), fail_fast=True)
     """The requests for a copy that it has followed. The bucket may refuse to delete them."""
     reported: tuple[int, ...] = Field((), fail_fast=True)
@@ -520,7 +522,7 @@ class History:
         has_log = any(log.last.index > copy.point.index for log in self.logs[-1:] for copy in self.copies[-1:])
         measured = [note.measurement.since.revision for note in self.notes("clock") if note.measurement]
         has_lost = self.has_lost_files() or max(measured, default=0) > self.end.revision
-        if self.about and (self.about.copied > self.end.index or (has_lost and not has_log)):
+        if self.about and (max(self.about.copied, self.about.reached) > self.end.index or (has_lost and not has_log)):
             raise self.refusal(self.end, "files that the cluster has written are gone, which can be the last ones too")
         seen = {note.number for note in self.notes("seen")}
         unseen = [f"{voter:x}" for voter in (self.about.voters if self.about else ()) if voter not in seen]

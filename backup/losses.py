@@ -49,4 +49,6 @@ def find_losses(
     is_lossy |= bool(noted.voters) and any(history.is_hole(at, written) for at in new_gaps)  # 0.3 notes no cut
     copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
     compared = {"starts": starts, "gaps": gaps, "copied": copied, "reported": lossy, "ends": ends}
-    return is_lossy, own.model_copy(update=compared | {"served": noted.served})
+    return is_lossy, own.model_copy(
+        update=compared | {"served": noted.served, "reached": min(written, history.end.index)}
+    )

@@ -16,12 +16,12 @@ from backup.replay import Replay
 from backup.witnesses import is_needed
 from config.cluster import StorageConfig
 from protocol.documents.history import V2_LEASE
-from protocol.entries import EntryKind
 from protocol.protobuf.mvcc_pb2 import KeyValue
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import Engine
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import key_value_bytes, kv_bounds
+from storage.mvcc.stamps import is_break
 from storage.mvcc.values import with_value
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR
@@ -50,7 +50,7 @@ def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
 def check_clock(replay: Replay, history: History, target: Target, found: Point, *, is_for_keys: bool) -> None:
     """Raise `ArchiveError` if the bucket's clock may give a time another moment than the cluster's, which is `found`.
 
-    Users and leases change without a revision, so only hash checks and no-ops may lie between, unless it `is_for_keys`.
+    Users and leases change without a revision, so only hash checks may lie between, unless it `is_for_keys`.
     """
     if target.unix_ms is not None:
         for clock in misleading(history, target.unix_ms, found, found):
@@ -81,8 +81,8 @@ def _check_against(
         is_bounded = True
     with suppress(ArchiveError):
         between = replay.entries(history.generation, first.index, last.index)
-        writes = (each for each in between if each.kind != EntryKind.NOOP and is_needed([each]))
-        if is_bounded and first.revision >= last.revision and (is_for_keys or not any(writes)):
+        changes = (is_break(each) or (not is_for_keys and is_needed([each])) for each in between)
+        if is_bounded and first.revision >= last.revision and not any(changes):
             return
     raise ArchiveError(f"{clock.text}; give {choice}")
 

@@ -21,7 +21,6 @@ Outside of doubtful stretches their times never decrease. Hash checks cover them
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -143,9 +142,8 @@ class StampWriter:
     def begin_entry(self, entry: Entry, version: int, compacted: int) -> None:
         """Take the time of the next entry. Nothing is unwritten yet."""
         unix_ms = time_of(entry)
-        # A no-op has no time, so the next one is the first of its term.
-        if version >= V0_4 and (entry.kind == _NOOP or has_jumped_time(entry)):
-            self._unwritten.changes[TERM_START_KEY] = b"1"
+        if version >= V0_4 and is_break(entry):
+            self.begin_break()
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
             return
@@ -163,6 +161,9 @@ class StampWriter:
         elif not (back_ms > ZONES_MS and is_sure and self._undo_leap(unix_ms, compacted)) and not self.doubts % 2:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
+
+    def begin_break(self) -> None:
+        self._unwritten.changes[TERM_START_KEY] = b"1"
 
     def record(self, check: ClockCheck) -> None:
         """Keep what the bucket has shown. The next sure times act on a confirmation."""
@@ -332,6 +333,11 @@ class StampWriter:
         self._written = self._last
 
 
+def is_break(entry: Entry) -> bool:
+    """Return whether it shows one. A no-op has no time, so the next entry has the first of its term."""
+    return entry.kind == _NOOP or has_jumped_time(entry)
+
+
 def highest_ms(engine: Engine, state: StoreState) -> int:
     """Return the highest time that a store has ever had. Whatever clocks have done, a later one is not of its past."""
     return max(state.unix_ms, int.from_bytes(engine.get(HIGHEST_KEY) or b"", "big"))
@@ -391,11 +397,13 @@ def _break_key(revision: int, until_ms: int = 0) -> bytes:
     return BREAK_PREFIX + revision.to_bytes(8, "big") + until_ms.to_bytes(8, "big")
 
 
-def _is_in_break(engine: Engine, state: StoreState, revision: int, unix_ms: int) -> bool:
-    if unix_ms > state.unix_ms > 0 and revision == state.revision and engine.get(TERM_START_KEY) is not None:
+def _is_in_break(engine: Engine, state: StoreState, revision: int, unix_ms: int, error_ms: int = 0) -> bool:
+    """Return whether a break after `revision` has this time, or one that is up to `error_ms` from it."""
+    first_ms, last_ms = min(max(unix_ms - error_ms, 0), OPEN), unix_ms + error_ms
+    if last_ms > state.unix_ms > 0 and revision == state.revision and engine.get(TERM_START_KEY) is not None:
         return True
-    later = engine.scan(_break_key(revision, min(max(unix_ms + 1, 0), OPEN)), _break_key(revision + 1))
-    return any(int.from_bytes(after, "big") < unix_ms for _, after in islice(later, 1))
+    later = engine.scan(_break_key(revision, first_ms + 1), _break_key(revision + 1))
+    return any(int.from_bytes(after, "big") < last_ms for _, after in later)  # wrong clocks make them overlap
 
 
 def is_in_gap(engine: Engine, state: StoreState, revision: int, unix_ms: int) -> bool:
@@ -485,6 +493,8 @@ def contradictions(engine: Engine, state: StoreState, unix_ms: int, found: int) 
             with suppress(ClientError):
                 other = min(max(revisions_at(engine, state, unix_ms + error.ahead_ms)[error.ahead_ms > 0], first), last)
             first, last = min(found, other), max(found, other)
+        if first <= found == last and _is_in_break(engine, state, found, unix_ms, abs(error.ahead_ms) or OPEN):
+            last += 1
         if first <= found <= last and first != last:
             yield error._replace(after=first, last=last)
 

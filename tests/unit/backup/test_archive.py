@@ -179,7 +179,7 @@ def test_wrong_clock_is_refused_for_a_restore_also_if_the_keys_are_the_same() ->
         check_clock(replay, history, target, found._replace(revision=99), is_for_keys=True)
 
 
-@pytest.mark.parametrize("other", ["none", "before", "first", "last", "after"])
+@pytest.mark.parametrize("other", ["none", "before", "first", "restart", "last", "after"])
 def test_hash_checks_that_were_held_back_refuse_no_time(other: str) -> None:
     """The bucket's clock gives the time the entry before `first`, and the cluster's the entry `last`."""
     world, check = World(), as_node(CommandKind.MEMBER_HASH, encode_member_hash(MemberHash(1, 7, 0)))
@@ -187,14 +187,14 @@ def test_hash_checks_that_were_held_back_refuse_no_time(other: str) -> None:
         world.unix_ms += 10_000
         if place == other:
             world.grant(1)
-        elif place == "middle":  # as after a restart
+        elif (place, other) == ("middle", "restart"):
             world.apply(EntryKind.NOOP, b"")
         else:
             world.apply(EntryKind.COMMANDS, encode_batch(commands.Origin(7, 1, number), check))
         world.log()
     world.measure(-30_000)
     history, replay, target = world.history(), world.replay(), Target(unix_ms=world.unix_ms - 15_000)
-    with pytest.raises(ArchiveError, match="30 s behind") if other in ("first", "last") else nullcontext():
+    with pytest.raises(ArchiveError, match="30 s behind") if other in ("first", "restart", "last") else nullcontext():
         check_clock(replay, history, target, replay.point_at(GENERATION, target), is_for_keys=False)
 
 

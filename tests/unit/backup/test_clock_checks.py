@@ -261,6 +261,32 @@ def test_writes_of_a_leader_that_has_never_measured_answer_no_time_however_they_
     assert node.exact(wrong) == []
 
 
+@pytest.mark.parametrize(("before_ms", "after_ms"), [(0, YEAR_MS), (0, -25_000), (25_000, 0)])
+def test_gap_is_refused_whichever_clock_beside_it_is_wrong(before_ms: int, after_ms: int) -> None:
+    node = Node()
+    node.boot(before_ms)
+    node.run(60)
+    node.made_ms[0], node.true_ms = node.true_ms + 12_000, node.true_ms + 10_000
+    for error_ms in (after_ms, 0):
+        node.boot(error_ms)
+        node.world.unix_ms = node.true_ms + error_ms
+        node.world.apply(EntryKind.COMMANDS, EMPTY_BATCH)
+        node.run(30, writes=False)
+        node.world.apply(EntryKind.COMMANDS, EMPTY_BATCH)
+    node.run(30)
+    assert (node.in_history(0), node.in_backup(0)) == (None, None)
+
+
+def test_end_is_refused_if_log_files_from_before_the_last_listing_are_gone() -> None:
+    node = Node()
+    node.boot(0)
+    node.run(130)
+    for log in node.world.history().logs[-20:]:
+        node.world.bucket.delete(log.name)
+    with pytest.raises(ArchiveError, match="files that the cluster has written are gone"):
+        node.world.history().check_seen()
+
+
 def test_refusal_in_a_gap_names_the_revision_before_it() -> None:
     node = Node()
     node.boot(0)

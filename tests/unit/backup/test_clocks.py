@@ -128,7 +128,8 @@ def test_time_is_exact_or_refused_and_refused_only_near_a_wrong_clock(errors_s: 
         with suppress(ArchiveError):
             check_clock(replay, history, target, found := replay.point_at(GENERATION, target), is_for_keys=False)
             revision = found.revision
-        is_near = any(error_s and abs(at - unix_ms) <= 30_000 for at, (_, error_s) in made.items())
+        beside = max(at for at in made if at <= unix_ms), min(at for at in made if at > unix_ms)  # there is a gap
+        is_near = any(error_s and (abs(at - unix_ms) <= 30_000 or at in beside) for at, (_, error_s) in made.items())
         assert revision == made[max(at for at in made if at <= unix_ms)][0] or (revision is None and is_near)
         assert not clock_warning(history, target)
 

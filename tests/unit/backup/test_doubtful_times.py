@@ -33,10 +33,12 @@ YEAR_MS = 365 * 24 * HOUR_MS
 class Story:
     """Writes a second apart, with the true time of each revision."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_upgraded: bool = False) -> None:
         self.world = World()
         self.true_ms, self.world.unix_ms = self.world.unix_ms, None
         self.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+        if not is_upgraded:
+            self.world.apply(EntryKind.COMMANDS, with_time(EMPTY_BATCH, self.true_ms + 1))
         self.made_ms = {self.world.store.revision: self.true_ms}
         self.world.bucket.unix_ms = lambda: self.true_ms
         self.highest_ms = self.world.store.unix_ms
@@ -140,6 +142,7 @@ def test_a_clock_that_has_been_ahead_for_longer_than_its_error_is_doubted_from_i
 @pytest.mark.parametrize(("hours", "more"), [(5, 9), (48, 9), (12, 0)])
 def test_a_clock_that_is_set_forward_soon_after_a_start_has_been_behind(hours: int, more: int) -> None:
     story = Story()
+    story.true_ms += HOUR_MS
     story.write(2)
     story.true_ms += (hours + more) * HOUR_MS
     story.world.unix_ms = None
@@ -207,6 +210,7 @@ def test_a_clock_that_has_been_days_ahead_for_longer_than_that_is_doubted_from_i
 @pytest.mark.parametrize(("error_ms", "off_ms"), [(120 * HOUR_MS, 48 * HOUR_MS), (-12 * HOUR_MS, 3000)])
 def test_a_second_start_or_leap_does_not_hide_the_first(error_ms: int, off_ms: int) -> None:
     story = Story()
+    story.true_ms += HOUR_MS
     story.write(2)
     for pause_ms in (max(0, -error_ms), off_ms):
         story.true_ms += pause_ms
@@ -521,6 +525,13 @@ def test_a_second_boot_at_the_same_old_time_leaves_the_first_run_doubtful(*, is_
     story.true_ms += 60_000
     story.write(1)
     assert story.check() == []
+
+
+def test_time_before_the_first_entry_of_a_new_cluster_version_is_refused() -> None:
+    """The start before it can have been that of an image."""
+    story = Story(is_upgraded=True)
+    story.write(2)
+    assert story.check() == [3]
 
 
 def test_a_copy_of_a_boot_at_an_old_time_makes_no_earlier_moment_old() -> None:
