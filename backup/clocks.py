@@ -9,7 +9,7 @@ from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
-from backup.names import Measurement, Point
+from backup.names import Measurement, Note, Point
 from protocol.clocks import ClockError
 from protocol.entries import STEP_MS_MAX
 
@@ -46,7 +46,8 @@ def measurements(history: History) -> list[Measurement]:
 def unmeasured(history: History) -> list[Measurement]:
     """Return the files of each epoch that has uploaded writes, and no note. Before the first note, that is 0.3."""
     epochs = {each.at.epoch for each in measurements(history)}
-    first = min(epochs, default=(0, 0) if history.about else history.end.epoch)
+    is_of_0_3 = not any(isinstance(file, Note) and file.kind in ("about", "clock") for file in history.files)
+    first = min(epochs, default=history.end.epoch if is_of_0_3 else (0, 0))
     merged, found = {log.last for log in history.logs if log.level}, []
     for epoch, group in groupby(pairwise(history.points), key=lambda pair: pair[1].epoch):
         pairs = list(group)
