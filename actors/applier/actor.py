@@ -220,7 +220,7 @@ class ApplierActor:
         self._scrub.on_wrong_size = self._correct_size
         self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms, self._errors)
         self._predecessor.is_scrubbed = lambda: not interval_ms or bool(self._scrub.finished_unix_ms)
-        self._hash_checks.on_inconsistent = self._predecessor.note_only_witness  # such a copy is never verified
+        self._hash_checks.on_inconsistent = self._predecessor.note_inconsistent
         self._inbox = Inbox()
         self._unserved: deque[tuple[ServeReads, Millis]] = deque()
         """Batches of reads, each with the time since which the store has been ready for it."""

@@ -47,6 +47,8 @@ from storage.kept_data import (
     write_mark,
 )
 from storage.mvcc.records import (
+    ATTACHMENT,
+    ATTACHMENT_END,
     KV,
     KV_END,
     LEASE,
@@ -91,7 +93,9 @@ class Predecessor:
         self._slices: Generator[list[Effect]] | None = None
         self.is_scrubbed: Callable[[], bool] = lambda: True
         """Whether all blocks of the copy are read. At cluster version 0.3 its receiver may not have had the time."""
-        self._is_only_witness = False
+        self._is_only_witness = self._is_inconsistent = False
+        self._is_unchecked = False
+        """At cluster version 0.3 no check comes first. So a contradiction holds the copy when the version rises."""
         self._is_early = self._was_early = False
         """It is compared for a dispute, ahead of its turn. That marks the old store, and ends nothing."""
         self._lacks_mark = False
@@ -114,7 +118,7 @@ class Predecessor:
         if self._slices is not None:
             self._slices.close()
         self._slices, self._is_only_witness, self._verify, self._awaited = None, False, None, None
-        self._awaits_binding = self._lacks_mark = self._is_early = self._was_early = False
+        self._awaits_binding = self._lacks_mark = self._is_early = self._was_early = self._is_inconsistent = False
 
     def store_opened(self, store: MvccStore, spare_bytes: int) -> None:
         """Plan the comparison with `store`, unless it was made before."""
@@ -162,14 +166,15 @@ class Predecessor:
     def note_only_witness(self) -> None:
         """Remember that no voter but its source can confirm the copy."""
         self._is_only_witness = True
-        for folder in (*uncompared_folders(self._disk), *unshared_folders(self._disk)):
-            with suppress(DiskFailed):
-                if (self._awaits(folder) or self._has_contradicted(folder)) and not self._has_no_other(folder):
+        for folder in uncompared_folders(self._disk):
+            if self._awaits(folder) and not self._has_no_other(folder):
+                with suppress(DiskFailed):
                     write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
 
-    def _has_contradicted(self, folder: str) -> bool:
-        mark = read_mark(self._disk, folder)
-        return mark is not None and mark.reason.startswith(CONTRADICTED)
+    def note_inconsistent(self) -> None:
+        """The copy's tables contradict each other. It is never verified, and the old store can be whole."""
+        self._is_inconsistent = True
+        self.note_only_witness()
 
     def confirm(self, store: MvccStore, verify: Callable[[], list[Effect]]) -> list[Effect]:
         """Call `verify` unless an only witness is still being compared, or is marked for a contradiction.
@@ -217,6 +222,7 @@ class Predecessor:
 
     def advance(self, store: MvccStore) -> list[Effect]:
         assert self._slices is not None, "it has work"
+        self._is_unchecked = store.version < V0_4
         try:
             return next(self._slices)
         except StopIteration:
@@ -251,6 +257,8 @@ class Predecessor:
         reason = what and _contradiction(what)
         if is_repeated and has_store and not (what or failure):
             reason = "an earlier copy in its place has differed from it; the present one agrees"
+        if self._is_inconsistent and has_store and not (reason or is_marked):
+            reason = "the tables of the copy in its place contradict each other"
         if failure and self._has_no_other(folder):
             reason = f"the copy in its place may differ: no third store has confirmed it, and this one fails: {failure}"
         with suppress(DiskFailed):  # the next start tries again
@@ -260,7 +268,9 @@ class Predecessor:
                 after, store = (mark.after, mark.store) if mark else (0, 0)
                 reason += "; `export --all` has all its keys" * (after > 0)
                 write_mark(self._disk, folder, Unshared(after, store, self._unix_ms() // 1000, reason))
-            if what and has_store and self._is_only_witness:  # the first attempt can have failed
+            if (
+                what and has_store and (self._is_only_witness or self._is_unchecked)
+            ):  # the first attempt can have failed
                 write_file(self._disk, f"{folder}/{STORE_DIR}/{ONLY_WITNESS_FILE}", b"")
             if not self._is_early:
                 self._finish(folder)
@@ -405,6 +415,7 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         return found
     found = yield from _first_in(copy, LOG, log_key(shared + 1, 0), partial(_other_version, old, copy))
     found = found or (yield from _first_in(copy, LEASE, LEASE_END, partial(_other_ttl, old)))
+    found = found or (yield from _first_in(copy, ATTACHMENT, ATTACHMENT_END, partial(_lost_lease, old, copy)))
     return found or (yield from _first_event(old, copy, shared))
 
 
@@ -420,7 +431,9 @@ def _first_in(
         for key, row in copy.scan(start, end):
             if found := difference(key, row):
                 return found
-            if budget.is_spent_after(row_cost(len(row) if key[:1] == LEASE else record_bytes(row)) + 3 * LOOKUP_ROWS):
+            if budget.is_spent_after(
+                row_cost(record_bytes(row) if key[:1] in (KV, LOG) else len(row)) + 3 * LOOKUP_ROWS
+            ):
                 start = key + b"\0"
                 break
         else:
@@ -452,6 +465,15 @@ def _other_ttl(old: Engine, key: bytes, row: bytes) -> str:
         own, copied = unpack_lease(old.get(key) or row), unpack_lease(row)
         if own.granted == copied.granted and own.ttl_s != copied.ttl_s:
             return f"another time to live for the lease {parse_lease_key(key):x}"
+    return ""
+
+
+def _lost_lease(old: Engine, copy: Engine, attachment: bytes, _row: bytes) -> str:
+    """The end of a lease deletes its keys."""
+    key = LEASE + attachment[1:9]
+    with _past_wrong_checksums(old):
+        if copy.get(key) is None and old.get(key) is not None:
+            return f"lost the lease {parse_lease_key(key):x}, and not its keys"
     return ""
 
 

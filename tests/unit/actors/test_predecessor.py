@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from actors.applier.damage import UNAGREED_FILE
-from actors.applier.predecessor import CONTRADICTED, Predecessor
+from actors.applier.predecessor import Predecessor
 from actors.runtime.actor import ActorMetrics
 from actors.runtime.internal_errors import InternalErrors
 from backup.replay import begin_new_cluster
@@ -29,7 +29,6 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import (
     BEHIND_FILE,
-    COMPARED_FILE,
     LOGGED_FILE,
     MARK_FILE,
     Unshared,
@@ -37,7 +36,7 @@ from storage.kept_data import (
     read_mark,
     write_mark,
 )
-from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY, log_key
+from storage.mvcc.records import LINEAGE_KEY, LOST, LOST_KEY, lease_key, log_key
 from storage.mvcc.store import MvccStore
 from storage.snapshot_dirs import STAGE_DIR
 from storage.volumes import UNLIMITED_BYTES
@@ -324,15 +323,36 @@ def test_store_whose_room_is_needed_is_compared_first_and_holds_only_that_copy(t
         assert predecessor.confirm(copy, lambda: [Mock()])
 
 
-def test_contradiction_from_before_the_first_check_holds_a_copy_without_another_witness(tmp_path: Path) -> None:
-    """So it is at cluster version 0.3."""
+@pytest.mark.parametrize("version", [3, V0_4])
+def test_contradiction_holds_a_later_check_only_if_none_has_come_before_it(tmp_path: Path, version: int) -> None:
     store_with(tmp_path, f"{KEPT}/store", [put("last", "100")]).engine.close()
     with closing((copy := store_with(tmp_path, "store", [put("last", "900")])).engine):
-        (tmp_path / KEPT / COMPARED_FILE).touch()
-        write_mark(PosixDisk(tmp_path), KEPT, Unshared(0, 0, 0, f"{CONTRADICTED} another value"))
+        copy.version = version
+        assert compare(tmp_path, copy)
         predecessor = Predecessor(PosixDisk(tmp_path), Mock(), lambda: 0, InternalErrors(ActorMetrics()))
         predecessor.note_only_witness()
-        assert (predecessor.confirm(copy, lambda: [Mock()]), copy.is_unconfirmed) == ([], True)
+        assert bool(predecessor.confirm(copy, lambda: [Mock()])) == (version == V0_4)
+
+
+def test_store_is_kept_and_marked_if_its_copy_contradicts_itself(tmp_path: Path) -> None:
+    store_with(tmp_path, f"{KEPT}/store", []).engine.close()
+    (tmp_path / KEPT / BEHIND_FILE).touch()
+    disk, opener = PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig(), read_only=True)
+    predecessor = Predecessor(disk, opener, lambda: 0, InternalErrors(ActorMetrics()))
+    with closing((copy := store_with(tmp_path, "store", [])).engine):
+        predecessor.store_opened(copy, UNLIMITED_BYTES)
+        predecessor.note_inconsistent()
+        while predecessor.has_work(copy):
+            predecessor.advance(copy)
+    assert "contradict each other" in read_mark(disk, KEPT).reason
+
+
+def test_key_without_its_lease_is_a_contradiction(tmp_path: Path) -> None:
+    lock = [lease(60), [CommandKind.PUT, rpc.PutRequest(key=b"lock", lease=7).SerializeToString()]]
+    store_with(tmp_path, f"{KEPT}/store", lock).engine.close()
+    with closing((copy := store_with(tmp_path, "store", lock)).engine):
+        copy.engine.write([(lease_key(7), None)])
+        assert "lost the lease 7" in compare(tmp_path, copy)
 
 
 def test_store_whose_room_is_needed_stays_beside_a_copy_that_is_not_as_far(tmp_path: Path) -> None:
