@@ -283,9 +283,8 @@ class HashChecks:
         except StopIteration as stop:
             number, is_complete = self._check.number, self._check.is_complete
             found = MemberHash(number, self._member, stop.value, store.origin, is_complete, store.kin)
-            computed = HashComputed(
-                hash=found, is_unagreed=self._damage.is_unagreed, spans_ahead=self._walk.spans_ahead
-            )
+            is_unagreed = self._damage.is_unagreed or (store.kin > 0 and store.version >= V0_4)
+            computed = HashComputed(hash=found, is_unagreed=is_unagreed, spans_ahead=self._walk.spans_ahead)
             self._slices = None
             if found.crc == INCONSISTENT_STORE:
                 self.on_inconsistent()

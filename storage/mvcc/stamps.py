@@ -486,15 +486,15 @@ def contradictions(engine: Engine, state: StoreState, unix_ms: int, found: int) 
     """Yield each error by which the time can mean other revisions than `found`, with the first and last of them."""
     for error in unpack_errors(engine.get(CLOCK_ERRORS_KEY) or b""):
         first, last = max(error.after, 1), min(error.last or state.revision, state.revision)
-        if 0 < error.until_ms <= unix_ms:  # they were all made by then, whatever their times say
+        if has_ended := 0 < error.until_ms <= unix_ms:  # they were all made by then, whatever their times say
             first, last = found, state.revision if found < last else found
         elif error.ahead_ms and first <= found <= last:
             other = last if error.ahead_ms > 0 else first
             with suppress(ClientError):
                 other = min(max(revisions_at(engine, state, unix_ms + error.ahead_ms)[error.ahead_ms > 0], first), last)
             first, last = min(found, other), max(found, other)
-        if first <= found == last and _is_in_break(engine, state, found, unix_ms, abs(error.ahead_ms) or OPEN):
-            last += 1
+        if first <= found == last and not has_ended:
+            last += _is_in_break(engine, state, found, unix_ms, abs(error.ahead_ms) or OPEN)
         if first <= found <= last and first != last:
             yield error._replace(after=first, last=last)
 

@@ -287,6 +287,25 @@ def test_end_is_refused_if_log_files_from_before_the_last_listing_are_gone() -> 
         node.world.history().check_seen()
 
 
+def test_writes_that_nobody_has_measured_spoil_no_time_after_a_later_start() -> None:
+    node = Node()
+    node.boot(0)
+    node.run(20)
+    node.is_away = True
+    node.run(10)
+    node.is_away = False
+    node.boot(0)
+    last = node.run(20)[-1]
+    assert any(each.until_ms for each in unpack_errors(node.world.store.clock_errors))
+    node.boot(0)
+    node.world.unix_ms = node.true_ms
+    node.world.apply(EntryKind.COMMANDS, EMPTY_BATCH)
+    node.made_ms[0] = node.true_ms + 10_000
+    node.run(30, writes=False)
+    node.run(10)
+    assert (node.in_history(0), node.in_backup(0)) == (last, last)
+
+
 def test_refusal_in_a_gap_names_the_revision_before_it() -> None:
     node = Node()
     node.boot(0)
