@@ -69,6 +69,7 @@ def test_restore_at_the_start_waits_after_a_refused_request(
         return request(bucket, name, *more)
 
     monkeypatch.setattr("commands.restore.time.sleep", Mock())
+    monkeypatch.setattr("commands.restore.renewing", nullcontext)  # its last renewal could break the next silence
     with patch.object(Directory, method, refuse):
         restore_at_start(node.config, node.name, node.founding, node.data_dir)
     assert not list(node.data_dir.glob("*"))
