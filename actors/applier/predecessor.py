@@ -408,15 +408,19 @@ def _first_contradiction(old: Engine, copy: Engine, *, is_marked: bool) -> Gener
         is_other = _contradicts(old, copy, key, with_value(copy, row), shared, shared_ms)
         return f"another value for {record_key(row)[:KEY_BYTES_SHOWN]!r}" if is_other else ""
 
-    found = (yield from _first_in(copy, KV, KV_END, other_value)) or (
-        yield from _first_missing(old, copy, revision, shared)
-    )
+    def lost_key(_key: bytes, row: bytes) -> str:
+        return f"lost the key {record_key(row)[:KEY_BYTES_SHOWN]!r}" * _is_missing(old, copy, row, revision, shared)
+
+    found = yield from _first_in(copy, KV, KV_END, other_value)
+    found = found or (yield from _first_in_old(old, copy, KV, KV_END, lost_key))
     if found or not shared:
         return found
     found = yield from _first_in(copy, LOG, log_key(shared + 1, 0), partial(_other_version, old, copy))
     found = found or (yield from _first_in(copy, LEASE, LEASE_END, partial(_other_ttl, old)))
     found = found or (yield from _first_in(copy, ATTACHMENT, ATTACHMENT_END, partial(_lost_lease, old, copy)))
-    return found or (yield from _first_event(old, copy, shared))
+    return found or (
+        yield from _first_in_old(old, copy, event_key(0), event_key(shared + 1), partial(_other_event, copy))
+    )
 
 
 def _first_in(
@@ -477,33 +481,28 @@ def _lost_lease(old: Engine, copy: Engine, attachment: bytes, _row: bytes) -> st
     return ""
 
 
-def _first_event(old: Engine, copy: Engine, shared: int) -> Generator[list[Effect], None, str]:
-    """Return in words a node of v2 to which one entry has given two times to live."""
+def _other_event(copy: Engine, key: bytes, row: bytes) -> str:
+    revision, event = parse_event_key(key), copy.get(key)
+    is_other = event != row and (event is not None or revision >= unpack_state(copy.get(STATE_KEY)).compacted)
+    return f"another time to live or change of v2 at revision {revision}" * is_other
+
+
+def _first_in_old(
+    old: Engine, copy: Engine, after: bytes, end: bytes, difference: Callable[[bytes, bytes], str]
+) -> Generator[list[Effect], None, str]:
+    """As `_first_in`, for the rows of the old store. The copy's keys lead past a damaged block."""
     budget = SliceBudget(copy.timings)
-    with _past_wrong_checksums(old):
-        for key, row in old.scan(event_key(1), event_key(shared + 1)):
-            revision, event = parse_event_key(key), copy.get(key)
-            if event != row and (event or revision >= unpack_state(copy.get(STATE_KEY)).compacted):
-                return f"another time to live or change of v2 at revision {revision}"
-            if budget.is_spent_by(row, lookups=2):
-                yield []
-    return ""
-
-
-def _first_missing(old: Engine, copy: Engine, revision: int, shared: int) -> Generator[list[Effect], None, str]:
-    """Return in words a key that `old` has at its last `revision`, and that the copy had lost by then."""
-    budget, after = SliceBudget(copy.timings), KV
     while after:
         yield []
         with _past_wrong_checksums(old):
-            for key, row in old.scan(after + b"\0", KV_END):
+            for key, row in old.scan(after + b"\0", end):
                 after = key
-                if _is_missing(old, copy, row, revision, shared):
-                    return f"lost the key {record_key(row)[:KEY_BYTES_SHOWN]!r}"
+                if found := difference(key, row):
+                    return found
                 if budget.is_spent_by(row, lookups=3):
                     yield []
             return ""
-        after = next(copy.scan_keys(after + b"\0", KV_END), b"")  # the copy's keys lead past the damaged block
+        after = next(copy.scan_keys(after + b"\0", end), b"")
     return ""
 
 
