@@ -25,7 +25,7 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
 from protocol import codec
-from protocol.errors import Corruption, DiskFailed, PeerFault
+from protocol.errors import Corruption, DiskFailed, PeerFault, RowsChanged
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_applier
 from protocol.node import NodeIdentity
@@ -33,7 +33,7 @@ from protocol.types import Index, MemberId, Millis, Term
 from protocol.versions import V0_4, cluster_version_of
 from storage.engine.disk import Disk, DiskFile, is_of_medium
 from storage.engine.engine import Engine
-from storage.scrub import scrub_slices
+from storage.scrub import Recount, scrub_slices
 from storage.snapshot_dirs import (
     DOUBTED_FILE,
     PARTIAL_SUFFIX,
@@ -88,7 +88,7 @@ class _ProgressReport:
         return [Log("info", self._event, {"peer": f"{self._other:x}", "percent": percent, "bytes": sum(sizes)})]
 
 
-def _read_more(slices: Generator[None, None, int]) -> bool:
+def _read_more(slices: Generator[None, None, Recount]) -> bool:
     """Read one slice, as all bulk work does in a turn; return whether there are more."""
     return next(slices, True) is None
 
@@ -127,7 +127,7 @@ class SnapshotSender:
         self._probes = 0
         self._sent_before_probe: dict[int, int] = {}
         """The number of chunks that were sent before each unanswered probe."""
-        self._reading: Generator[None, None, int] | None = None
+        self._reading: Generator[None, None, Recount] | None = None
         """The search for the damage that the receiver has reported, or at which a read has failed."""
         self._failure = ""
         self._ended = False
@@ -286,7 +286,8 @@ class SnapshotSender:
     def _end_unreadable(self, error: DiskFailed | Corruption) -> list[Effect]:
         ended = self._end(delivered=False, reason=str(error))
         if isinstance(error, Corruption):
-            return [Send("raft", raft_applier.CheckpointDamaged(reason=str(error))), *ended]
+            found = raft_applier.CheckpointDamaged(reason=str(error), has_changed_rows=isinstance(error, RowsChanged))
+            return [Send("raft", found), *ended]
         return ended
 
     def _end(self, *, delivered: bool, reason: str) -> list[Effect]:
@@ -328,7 +329,7 @@ class SnapshotReceiver:
         self._crc = 0
         self._open_file: DiskFile | None = None
         self._early_chunks: dict[int, peer.SnapshotChunk] = {}
-        self._reading: Generator[None, None, int] | None = None
+        self._reading: Generator[None, None, Recount] | None = None
         """Set when all files have arrived."""
         self._arrived_at = Millis(0)
         self._staged = self._lacks_room = False
@@ -450,7 +451,7 @@ class SnapshotReceiver:
         self._file_offset = 0
         self._crc = 0
 
-    def _read(self, slices: Generator[None, None, int], now: Millis) -> list[Effect]:
+    def _read(self, slices: Generator[None, None, Recount], now: Millis) -> list[Effect]:
         """Read the next blocks of the received store, and stage it after the last."""
         self.deadline = now
         is_late = now - self._arrived_at > OLD_SENDER_READING_MS

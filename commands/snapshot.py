@@ -89,9 +89,8 @@ def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = Fa
     is_staged = stage and exists(directory / stage_path(stage))
     source = directory / (stage_path(stage) if is_staged else STORE_DIR)
     if not is_staged and not may_differ and exists(directory / DIFFERS_FILE):
-        raise Corruption(
-            f"{directory}: its store differs from those of other members; take another, or remove {DIFFERS_FILE}"
-        )
+        reason = (directory / DIFFERS_FILE).read_text(errors="replace")
+        raise Corruption(f"{directory}: {reason}. Take another member's, or remove {DIFFERS_FILE} to save it as it is")
     shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
 
 

@@ -336,5 +336,9 @@ class StoreDamaged(Corruption):
     """The files of the store are damaged. Unlike an entry that cannot be applied, this concerns only one member."""
 
 
+class RowsChanged(StoreDamaged):
+    """The rows of a store do not add up to its checksum. Unlike with a damaged block, any read of it can be wrong."""
+
+
 class DiskFailed(NodeError):
     """A write or sync failed: halt. It is never retried, because the page cache can then differ from the disk."""

@@ -1,14 +1,17 @@
-"""Reads a whole store, so that the engine checks the checksum of every block, and what a start needs is decoded."""
+"""Reads a whole store, which checks its own checksum and that of every block, and decodes what a start needs."""
 
 from collections.abc import Callable, Generator
 from contextlib import closing
-from typing import Final
+from typing import Final, NamedTuple
 
+from protocol.errors import RowsChanged
 from protocol.types import NO_MEMBER, ClusterId
+from protocol.versions import V0_4
 from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import decoding
 from storage.leases import LEASE_COST_BYTES
-from storage.mvcc.records import LEASE, LOG, unpack_lease
+from storage.mvcc.checksum import row_checksum
+from storage.mvcc.records import CHECKSUM_MASK, LEASE, LOG, unpack_lease
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import record_bytes
 from storage.mvcc.writer import LOG_KEY_BYTES
@@ -17,22 +20,38 @@ from storage.v2.records import DIRECTORY, EVENT, EXPIRY, row_bytes
 _V2_TABLES: Final = (DIRECTORY, EVENT, EXPIRY)
 
 
-def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[None, None, int]:
-    """Read the checkpoint in `path`, in slices; return by how many bytes its `size_in_use` is too high.
+class Recount(NamedTuple):
+    """How the state of a store differs from its rows."""
+
+    excess_bytes: int
+    """By how much `size_in_use` is too high."""
+    missing_checksum: int | None
+    """What makes its checksum whole; None if it is, or if the cluster version has none."""
+
+
+def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[None, None, Recount]:
+    """Read the checkpoint in `path`, in slices.
 
     It gets an engine of its own, because the block cache of one that is in use would answer in place of the files.
 
     Raises:
+        RowsChanged: a row is wrong, lost or added.
         StoreDamaged: a block is damaged, or a row cannot be decoded.
         DiskFailed: a file cannot be read.
     """
     with closing(open_engine(path)) as engine, decoding(engine):
-        budget, size = SliceBudget(engine.timings), 0
+        budget, size, checksum = SliceBudget(engine.timings), 0, 0
         for key, row in engine.scan_for_damage():
             size += logical_bytes(key, row)
+            checksum += row_checksum(key, row)
             if budget.is_spent_by(row):
                 yield
-        return MvccStore(engine, ClusterId(0), NO_MEMBER).size_in_use - size
+        store = MvccStore(engine, ClusterId(0), NO_MEMBER)
+    state = store.state()
+    missing = (checksum - state.checksum) & CHECKSUM_MASK
+    if missing and state.is_checksum_whole:
+        raise RowsChanged(f"the store's checksum at entry {state.applied} shows that a row has changed or is lost")
+    return Recount(state.size_in_use - size, None if state.is_checksum_whole or store.version < V0_4 else missing)
 
 
 def logical_bytes(key: bytes, row: bytes) -> int:

@@ -35,11 +35,13 @@ from storage.auth.store import auth_state_of
 from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
 from storage.leases import LEASE_COST_BYTES
+from storage.mvcc.checksum import row_checksum, unversioned_checksum, version_checksum
 from storage.mvcc.encoding import tombstone_frame
 from storage.mvcc.records import (
     ATTACHMENT,
     ATTACHMENT_END,
     AUTH_KEY,
+    CHECKSUM_MASK,
     KV,
     LEASE,
     LEASE_END,
@@ -305,7 +307,7 @@ class StoreBuilder:
         self._revision = 1
         self._keys = 0
         self.has_met_bump = False
-        self.built_bytes = self._written_bytes = 0
+        self.built_bytes = self._written_bytes = self._checksum = 0
 
     def build(
         self, file: BoltFile, *, bump: int = 0, mark_compacted: bool = False, keep_alarms: bool = False
@@ -367,6 +369,7 @@ class StoreBuilder:
         before = self._unwritten.get(KV + pair.key)
         previous_main = previous_sub = old_lease = 0
         if before is not None:
+            self._checksum -= row_checksum(KV, before)
             version = trailer(before)
             previous_main, previous_sub = version.main, version.sub
             old_lease = lease_of(before)
@@ -389,6 +392,7 @@ class StoreBuilder:
         changes[row_key] = row
         changes[KV + pair.key] = None if is_tombstone else row
         self.built_bytes += len(record) + LOG_KEY_BYTES
+        self._checksum += version_checksum(row) + (0 if is_tombstone else row_checksum(KV, row))
         self._write_some()
 
     def _add_lease(self, lease: Lease) -> bool:
@@ -433,6 +437,7 @@ class StoreBuilder:
     def _finish(self, compacted: int, last_ms: int = 0) -> None:
         if last_ms:
             self._unwritten.changes.update([doubt_until(self._revision, last_ms)])
+        self._write()
         state = StoreState(
             applied=self._index,
             term=self._term,
@@ -442,6 +447,8 @@ class StoreBuilder:
             size=self.built_bytes,
             size_in_use=self.built_bytes,
             doubts=int(last_ms > 0),
+            checksum=self._checksum & CHECKSUM_MASK,
+            is_checksum_whole=True,
         )
         self._unwritten.changes[STATE_KEY] = pack_state(state)
         self._write()
@@ -451,6 +458,7 @@ class StoreBuilder:
             self._write()
 
     def _write(self) -> None:
+        self._checksum += unversioned_checksum(self._unwritten.engine, self._unwritten.changes)
         self._unwritten.engine.write(self._unwritten.changes.items())
         self._unwritten.clear()
         self._written_bytes = self.built_bytes

@@ -338,7 +338,7 @@ def _unshared(member: MemberReading) -> Iterator[Finding]:
     for each in member.state.unshared_folders:
         folder = shlex.quote(each)
         evidence = f"A repair has moved its old data to {each}. Those writes can be acknowledged ones."
-        evidence += " If a hash check has outvoted that store, it is probably wrong: then only compare, and dismiss it."
+        evidence += " If its cause was `differs`, that store is probably wrong: then only compare, and dismiss it."
         evidence += " If `actd unshared list` says that the copy may differ, either of the two can be wrong."
         evidence += " Without a third witness the member is then not ready until you dismiss it, and gets no new vote."
         remedy = "On its machine, export them and see what they would change. Import what you need, then dismiss them:"

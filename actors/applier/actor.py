@@ -41,7 +41,7 @@ from protocol.commands import decode_batch
 from protocol.damage import Damage
 from protocol.documents.status import DoubtfulTimes
 from protocol.entries import Entry, without_time
-from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, StoreDamaged
+from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, RowsChanged, StoreDamaged
 from protocol.message import LocalMessage, Message
 from protocol.messages.gateway_applier import (
     BeginV2Wait,
@@ -55,6 +55,7 @@ from protocol.messages.gateway_applier import (
     ReadsServed,
     ResumeCall,
     StoreCompared,
+    StoreWasWrong,
     SubscribeEvents,
     TableDefragmented,
     UnsubscribeEvents,
@@ -98,6 +99,7 @@ from storage.engine.errors import decoding
 from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
 from storage.mvcc.status import BASE_BYTES, StatusFields
 from storage.mvcc.store import MvccStore
+from storage.scrub import Recount
 from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.spool import SpoolDirectory
 from storage.v2.records import next_expiry
@@ -217,7 +219,7 @@ class ApplierActor:
         self._scrub = Scrub(
             interval_ms, Timer(scheduler, self._advance_scrub), disk, self._checkpoints, self._open_checkpoint, unix_ms
         )
-        self._scrub.on_wrong_size = self._correct_size
+        self._scrub.on_recount = self._on_recount
         self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms, self._errors)
         self._predecessor.is_scrubbed = lambda: not interval_ms or bool(self._scrub.finished_unix_ms)
         self._hash_checks.on_inconsistent = self._predecessor.note_inconsistent
@@ -289,7 +291,7 @@ class ApplierActor:
         handlers.add(InstallSnapshot, self._on_install_snapshot)
         handlers.add(StoreCompared, self._on_store_compared)
         handlers.add(StoreJobFailed, self._on_store_job_failed)
-        handlers.add(CheckpointDamaged, lambda message: self._on_unreadable(message.reason))
+        handlers.add(CheckpointDamaged, self._on_checkpoint_damaged)
         handlers.add(SubscribeEvents, self._on_watch_message)
         handlers.add(UnsubscribeEvents, self._on_watch_message)
         handlers.add(EventsConsumed, self._on_watch_message)
@@ -467,6 +469,7 @@ class ApplierActor:
         self._walk_began = None
         self._event_publisher.store_opened(store)
         self._scrub.store_opened(self._scheduler.now)
+        self._scrub.complete_checksum(store, self._scheduler.now)
         self._predecessor.store_opened(store, self.spare_bytes(store.keys.headroom_bytes))
         self._reports.raft_knows = self._reports.opened_at = store.applied
 
@@ -540,6 +543,12 @@ class ApplierActor:
         self._damage.remember(UNREADABLE_FILE, reason)
         return [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.stop()]
 
+    def _on_checkpoint_damaged(self, message: CheckpointDamaged) -> list[Effect]:
+        return (self._on_changed_rows if message.has_changed_rows else self._on_unreadable)(message.reason)
+
+    def _on_changed_rows(self, reason: str) -> list[Effect]:
+        return [Send("gateway", StoreWasWrong()), *self._lose_store(Damage.DIFFERS, reason)]
+
     def _lose_store(self, cause: Damage, reason: str, *, is_lasting: bool = True) -> list[Effect]:
         """Stop using the store. It may be in the middle of an entry, so nothing is read from it any more."""
         store, self.store, self._is_store_lost = self.store, None, True
@@ -591,11 +600,14 @@ class ApplierActor:
         compared = CopyCompared(missing=message.missing)
         return [Send("raft", compared), self._reports.update_gateway(store, self._scheduler.now), log]
 
-    def _correct_size(self, excess_bytes: int) -> None:
+    def _on_recount(self, recount: Recount) -> None:
         store = self._require_store()
-        store.correct_size(excess_bytes)
-        log = Log("warning", "store_size_corrected", {"excess_bytes": excess_bytes})
-        self._emit([log, self._reports.update_gateway(store, self._scheduler.now)])
+        if recount.missing_checksum is not None:
+            store.complete_checksum(recount.missing_checksum)
+        if recount.excess_bytes:
+            store.correct_size(recount.excess_bytes)
+            log = Log("warning", "store_size_corrected", {"excess_bytes": recount.excess_bytes})
+            self._emit([log, self._reports.update_gateway(store, self._scheduler.now)])
 
     def _advance_scrub(self) -> None:
         before = self._scrub.finished_unix_ms
@@ -603,6 +615,9 @@ class ApplierActor:
             self._emit(self._scrub.advance(self._scheduler.now))
             if self._scrub.finished_unix_ms != before and self._require_store().version >= V0_4:
                 self._emit([Send("gateway", StoreScrubbed(has_failed=False))])
+                self._scrub.complete_checksum(self._require_store(), self._scheduler.now)
+        except RowsChanged as error:
+            self._emit(self._on_changed_rows(str(error)))
         except Corruption as error:
             self._emit(self._on_unreadable(str(error)))
 
@@ -645,6 +660,7 @@ class ApplierActor:
             effects += [Send("gateway", message) for message in self._event_publisher.skip(store)]
         if store.auth.changed:
             effects.append(auth_update(store, is_of_entry=True))
+            self._scrub.complete_checksum(store, scheduler.now)  # the rise to cluster version 0.4 is such a change
         if reports.has_news(store):
             effects += [reports.update_gateway(store, scheduler.now), *self._defragment(store)]
             self._scrub.note_full(store.alarms.concerns(NOSPACE, self._member), scheduler.now)

@@ -15,11 +15,13 @@ from protocol.entries import INCONSISTENT_STORE
 from protocol.errors import DiskFailed
 from protocol.messages.raft_applier import StoreScrubbed
 from protocol.types import Millis
+from protocol.versions import V0_4
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import Engine
 from storage.engine.errors import classifying
 from storage.hash import complete_check_slices
-from storage.scrub import scrub_slices
+from storage.mvcc.store import MvccStore
+from storage.scrub import Recount, scrub_slices
 from storage.snapshot_dirs import SCRUB_PREFIX, STORE_DIR, snapshot_path
 
 SCRUBBED_FILE: Final = f"{STORE_DIR}/SCRUBBED"
@@ -43,7 +45,7 @@ class Scrub:
     ) -> None:
         """`timer` calls `advance`."""
         self._timer = timer
-        self.on_wrong_size: Callable[[int], None] = lambda _excess_bytes: None
+        self.on_recount: Callable[[Recount], None] = lambda _recount: None
         self.finished_unix_ms = 0
         """When this store was last read to its end without damage; 0: never."""
         self._interval_ms = interval_ms
@@ -86,6 +88,11 @@ class Scrub:
             self.begin(now)
         self._has_been_full |= is_full
 
+    def complete_checksum(self, store: MvccStore, now: Millis) -> None:
+        """Scrub a store from release 0.3 as soon as it can have a checksum."""
+        if store.version >= V0_4 and not store.is_checksum_whole:
+            self.begin(now)
+
     def begin(self, now: Millis) -> None:
         """Scrub now, unless one runs, or they have ended."""
         if not self._name and self._timer.due is not None:
@@ -106,7 +113,7 @@ class Scrub:
         return self._checkpoints.delete(name)
 
     def advance(self, now: Millis) -> list[Effect]:
-        """Begin a scrub, or read its next slice. Raises `Corruption` for a damaged block."""
+        """Begin a scrub, or read its next slice. Raises as `scrub_slices` for damage."""
         self._now = now
         if self._slices is None:
             self._count += 1
@@ -129,8 +136,7 @@ class Scrub:
 
     def _read(self, path: str) -> Generator[None]:
         """Before a recovery the tables must fit each other too, because the others give up their stores for this."""
-        if excess_bytes := (yield from scrub_slices(self._open_checkpoint, path)):
-            self.on_wrong_size(excess_bytes)
+        self.on_recount((yield from scrub_slices(self._open_checkpoint, path)))
         if self._is_awaited:
             with closing(self._open_checkpoint(path)) as engine, classifying(engine):
                 if (yield from complete_check_slices(engine)) == INCONSISTENT_STORE:

@@ -350,6 +350,10 @@ class StoreCompared(LocalMessage):
     """Those with this member's hash, including its own."""
 
 
+class StoreWasWrong(LocalMessage):
+    """From applier to gateway: the store's checksum shows that clients can have got wrong pairs from this member."""
+
+
 # --- defragmentation -------------------------------------------------------------------------------
 
 

@@ -61,9 +61,11 @@ class MarksChanged(LocalMessage):
 
 
 class CheckpointDamaged(LocalMessage):
-    """To the applier, from a helper that reads a checkpoint: that, and so the store, has a damaged block."""
+    """To the applier, from a helper that reads a checkpoint: that, and so the store, is damaged."""
 
     reason: str
+    has_changed_rows: bool = False
+    """As `RowsChanged`; otherwise a block is unreadable."""
 
 
 class StoreJobFailed(LocalMessage):

@@ -15,6 +15,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.types import Revision
 from storage.engine.engine import Engine, SliceBudget, row_cost
 from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes
+from storage.mvcc.checksum import version_checksum
 from storage.mvcc.key_count import compaction_bytes
 from storage.mvcc.records import (
     STUB,
@@ -57,6 +58,8 @@ class CompactionSlice(NamedTuple):
     freed_revisions: int
     history_bytes: int
     """As in `KeyCount`, of the versions that it drops."""
+    checksum: int
+    """What those have added to the store's."""
 
 
 def check_compaction(target: int, compacted: int, revision: int) -> None:
@@ -74,7 +77,7 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
     only what reads of earlier revisions need, so it stops after `needed`.
     """
     changes: dict[bytes, bytes | None] = {}
-    freed_bytes = freed_revisions = history_bytes = 0
+    freed_bytes = freed_revisions = history_bytes = checksum = 0
     budget, is_spent = SliceBudget(engine.timings, rows), False
     next_cursor = target + 1
     hashed = compacted_changes(engine, target)
@@ -105,17 +108,19 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
                 history_bytes += compaction_bytes(key)
                 freed_bytes += record_bytes(dropped) + LOG_KEY_BYTES
                 freed_revisions += 1
+                checksum += version_checksum(dropped)
         if is_tombstone:
             changes[row_key] = None
             changes[old_key(key, main, sub)] = None
             history_bytes += compaction_bytes(key)
             freed_bytes += len(record) + LOG_KEY_BYTES
             freed_revisions += 1
+            checksum += version_checksum(record)
     if hashed is not None:
         changes[COMPACTED_CHANGES_KEY] = hashed.pack()
     freed_bytes += delete_events(engine, changes, cursor, min(next_cursor, target))
     delete_stamps(engine, changes, cursor, min(next_cursor, target))
-    return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions, history_bytes)
+    return CompactionSlice(changes, next_cursor, freed_bytes, freed_revisions, history_bytes, checksum)
 
 
 def _drop(engine: Engine, changes: dict[bytes, bytes | None], key: bytes, main: int, sub: int) -> bytes | None:

@@ -24,7 +24,7 @@ from protocol.protobuf.rpc_pb2 import Compare, TxnRequest
 from storage.key_ranges import merge_ranges
 from storage.mvcc.key_count import KeyCount
 from storage.mvcc.records import KV, STUB, create_revision_and_version, lease_of, request_bounds, trailer, value_of
-from storage.mvcc.values import with_value
+from storage.mvcc.values import with_checked_value
 from storage.mvcc.write_batch import Reader
 
 _VALUE: Final = int(Compare.VALUE)
@@ -180,7 +180,7 @@ class Compares:
         return _holds_for_nothing(compare, operand) if holds is None else holds
 
     def _value(self, row: bytes) -> bytes:
-        value = value_of(with_value(self._reader, row))
+        value = value_of(with_checked_value(self._reader, row))
         self._lookups += row[0] == STUB
         self._pairs_left = 0 if self._lookups > VALUE_LOOKUPS_MAX else self._pairs_left - len(value) // PAIR_BYTES
         return value

@@ -134,12 +134,15 @@ TOMBSTONE: Final = 1
 
 _LEASE_FORMAT: Final = 1
 ORIGIN_FORMAT: Final = 1
+CHECKSUM_MASK: Final = (1 << 63) - 1
 _U64: Final = 0xFFFFFFFFFFFFFFFF
 _LOG_KEY: Final = Struct(">cQQ")
 _TWO_U64: Final = Struct(">QQ")
 _TRAILER: Final = Struct(">BQIQI")
 _OLD_VERSION: Final = Struct(">BQ")
-_STATE: Final = Struct(">HQQQqqqQQQQ")
+_STATE: Final = Struct(">HQQQqqqQQQQQ?")
+_STATE_BYTES_OLD: Final = (_STATE.size - 25, _STATE.size - 17)
+"""Without the time, and as release 0.3 reads it."""
 _LEASE: Final = Struct(">BqQq")
 _CLUSTER_VERSION: Final = Struct(">H?")
 
@@ -209,6 +212,10 @@ class StoreState(NamedTuple):
     """The last time of an entry that is not doubtful; 0: there is none."""
     doubts: int = 0
     """How often a stretch of doubtful times has begun or ended, so it is odd within one."""
+    checksum: int = 0
+    """See `storage.mvcc.checksum`; from cluster version 0.4 on."""
+    is_checksum_whole: bool = False
+    """Otherwise it lacks the rows that release 0.3 can have written, until a scrub has added them."""
 
 
 def log_key(main: int, sub: int) -> bytes:
@@ -460,7 +467,7 @@ def unpack_cluster_version(data: bytes | None) -> ClusterVersion:
 
 def pack_state(state: StoreState) -> bytes:
     packed = _STATE.pack(FORMAT_VERSION, *state)
-    return packed if state.doubts else packed[:-8]  # as release 0.3 reads it
+    return packed if state.doubts or state.checksum or state.is_checksum_whole else packed[: _STATE_BYTES_OLD[-1]]
 
 
 def unpack_state(data: bytes | None) -> StoreState:
@@ -471,7 +478,7 @@ def unpack_state(data: bytes | None) -> StoreState:
     """
     if data is None:
         return StoreState()
-    if len(data) in (_STATE.size - 8, _STATE.size - 16):  # without doubts, or also without the time
+    if len(data) in _STATE_BYTES_OLD:
         data = data.ljust(_STATE.size, b"\0")
     if len(data) != _STATE.size:
         raise Corruption(f"store state of {len(data)} bytes, this build writes {_STATE.size}")

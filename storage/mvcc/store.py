@@ -22,11 +22,13 @@ from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
 from storage.engine.errors import decoding
 from storage.mvcc.apply import CommandHandlers, Result
+from storage.mvcc.checksum import unversioned_checksum
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.listings import Listings
 from storage.mvcc.postponed import Postponed
 from storage.mvcc.records import (
+    CHECKSUM_MASK,
     LARGE_DELETION,
     LARGE_DELETION_KEY,
     LINEAGE_KEY,
@@ -45,7 +47,7 @@ from storage.mvcc.records import (
     unpack_state,
 )
 from storage.mvcc.stamps import has_stamp_after
-from storage.mvcc.undo import EarlyWrites, undo_unfinished_entry
+from storage.mvcc.undo import EARLY_TABLES, EarlyWrites, undo_unfinished_entry
 from storage.mvcc.writer import PENDING_BYTES_MAX, KeyWriter
 from storage.skipped_entries import apply_error, last_index_of, origin_of, rows_to_skip, skip_row
 
@@ -94,6 +96,9 @@ class MvccStore(CommandHandlers):
         self._early_writes = EarlyWrites(engine)
         writer = KeyWriter(engine, self._write_early, pending_bytes_max)
         writer.restore_sizes(state.size, min(state.size, state.size_in_use))
+        writer.checksum = state.checksum
+        self.is_checksum_whole = state.is_checksum_whole or not state.applied
+        """As in `StoreState`."""
         super().__init__(engine, writer, state, cluster, member)
         self._timings = engine.timings
         self._compaction_began = -1.0
@@ -290,6 +295,12 @@ class MvccStore(CommandHandlers):
         self._writer.restore_sizes(self.size - excess_bytes, max(0, self.size_in_use - excess_bytes))
         self._write_between_entries({})
 
+    def complete_checksum(self, missing: int) -> None:
+        """Add what a scrub has found beyond a checksum that was not whole."""
+        self._writer.checksum += missing
+        self.is_checksum_whole = True
+        self._write_between_entries({})
+
     def _apply_configuration(self, entry: Entry) -> None:
         version = cluster_version_of(entry.data)
         if self.version < V0_4 <= version.number:
@@ -341,6 +352,7 @@ class MvccStore(CommandHandlers):
         writer = self._writer
         unwritten = writer.unwritten
         assert writer.main <= self.revision or not writer.sub, "an opening would undo versions above the revision"
+        writer.checksum += unversioned_checksum(self.engine, unwritten.changes)
         unwritten.changes[STATE_KEY] = pack_state(self.state())
         if self.revision - self._counts_revision >= COUNTS_SAVED_EVERY_REVISIONS:
             unwritten.changes.update(self._rows_of_counts())
@@ -360,18 +372,21 @@ class MvccStore(CommandHandlers):
 
     def _write_between_entries(self, changes: dict[bytes, bytes | None]) -> None:
         assert not self._writer.unwritten.changes, "the state would count changes that are not written with it"
+        self._writer.checksum += unversioned_checksum(self.engine, changes)
         changes[STATE_KEY] = pack_state(self.state())
         self.engine.write(changes.items())
 
     def _write_early(self) -> None:
         """Write the versions and directories made so far, which limits the memory that one entry needs."""
-        changes = self._early_writes.write(self._writer.unwritten, self.applied)
+        changes = self._writer.unwritten.take(EARLY_TABLES)
+        self._writer.checksum += unversioned_checksum(self.engine, changes)
+        self._early_writes.write(changes, self.applied)
         if self.on_commit is not None:
             self.on_commit(changes)
 
     def state(self) -> StoreState:
         """Return the state that is written with every entry."""
-        writer = self._writer
+        writer, has_checksum = self._writer, self.version >= V0_4
         return StoreState(
             self.applied,
             self.term,
@@ -383,6 +398,8 @@ class MvccStore(CommandHandlers):
             writer.size_in_use,
             self._stamps.unix_ms,
             self._stamps.doubts,
+            writer.checksum & CHECKSUM_MASK if has_checksum else 0,
+            has_checksum and self.is_checksum_whole,
         )
 
     # --- compaction ------------------------------------------------------------------------------
@@ -402,6 +419,7 @@ class MvccStore(CommandHandlers):
         assert self.cursor <= step.cursor <= self.compacted + 1, "the walk goes forward, and ends at its target"
         self.cursor = step.cursor
         self._writer.count_freed(step.freed_bytes)
+        self._writer.checksum -= step.checksum
         self.counters["compacted_revisions"] += step.freed_revisions
         if step.cursor > self.compacted:
             self.finished = self.compacted

@@ -34,7 +34,7 @@ from storage.mvcc.records import (
     trailer,
 )
 from storage.mvcc.values import value_key
-from storage.mvcc.write_batch import UnwrittenChanges, scan_in_pieces
+from storage.mvcc.write_batch import scan_in_pieces
 from storage.v2.records import DIRECTORY, EXPIRY
 
 ROWS_PER_WRITE: Final = 1000
@@ -43,7 +43,7 @@ BYTES_PER_WRITE: Final = 4 * 1024 * 1024
 
 
 _TABLES_WITHOUT_VERSIONS: Final = DIRECTORY + EXPIRY
-_EARLY_TABLES: Final = VALUE + KV + LOG + OLD + ATTACHMENT + _TABLES_WITHOUT_VERSIONS
+EARLY_TABLES: Final = VALUE + KV + LOG + OLD + ATTACHMENT + _TABLES_WITHOUT_VERSIONS
 """The tables that `undo_unfinished_entry` can undo."""
 _NEW: Final = b"\0"
 _REPLACED: Final = b"\1"
@@ -57,9 +57,8 @@ class EarlyWrites:
         """Whether the current entry has written rows that `entry_completed` must delete."""
         self._engine = engine
 
-    def write(self, unwritten: UnwrittenChanges, applied: int) -> dict[bytes, bytes | None]:
-        """Write the changes that can be undone, and return them. `applied`: the index of the entry before this one."""
-        changes = unwritten.take(_EARLY_TABLES)
+    def write(self, changes: dict[bytes, bytes | None], applied: int) -> None:
+        """Write changes of `EARLY_TABLES`, with what undoes them. `applied`: the index of the entry before this one."""
         for key in [key for key in changes if key[0] in _TABLES_WITHOUT_VERSIONS]:
             row_key = _replaced_row_key(applied) + key
             if self._engine.get(row_key) is None:  # otherwise an earlier write of this entry has replaced the row
@@ -67,7 +66,6 @@ class EarlyWrites:
                 changes[row_key] = _NEW if old is None else _REPLACED + old
                 self.has_replaced_rows = True
         self._engine.write(changes.items())
-        return changes
 
     def entry_completed(self) -> None:
         """Delete the replaced rows: the entry's last write is done."""

@@ -13,7 +13,7 @@ from typing import Final
 
 import google_crc32c
 
-from protocol.errors import Corruption
+from protocol.errors import Corruption, StoreDamaged
 from protocol.varint import varint
 from storage.engine.engine import Rows
 from storage.mvcc.records import (
@@ -66,6 +66,14 @@ def with_value(reader: Rows, row: bytes) -> bytes:
     record = reader.get(log_key_parts(VALUE, main, sub))
     if record is None:
         raise Corruption(f"the value of revision {main}.{sub} is missing")
+    return record
+
+
+def with_checked_value(reader: Rows, row: bytes) -> bytes:
+    """As `with_value`, for a value on which a write depends. A compaction would delete a wrong one unseen."""
+    record = with_value(reader, row)
+    if record is not row and stub_of(record) != row:
+        raise StoreDamaged("the value of revision {}.{} does not fit its checksum".format(*main_and_sub(row)))
     return record
 
 

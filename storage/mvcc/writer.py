@@ -1,7 +1,7 @@
 """Puts and deletions, alone and in a txn: what they check, write and answer.
 
 `KeyWriter` writes their records into all tables. It owns the write side of the layout, a cache of the newest versions,
-and the logical sizes.
+the logical sizes, and the versions' part of the checksum.
 
 Invariants: the changes of one main revision have sub-revisions 0, 1, 2, ...; the record of a version names the live
 version before it; a superseded version has exactly one entry in the `v` table.
@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
+from zlib import crc32
 
 from protocol.errors import ClientError, ErrorCode
 from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest
@@ -43,7 +44,7 @@ from storage.mvcc.records import (
     request_bounds,
     value_of,
 )
-from storage.mvcc.values import LARGE_BYTES, record_bytes, separate, with_value
+from storage.mvcc.values import LARGE_BYTES, record_bytes, separate, with_checked_value, with_value
 from storage.mvcc.write_batch import UnwrittenChanges
 
 CACHE_BYTES_MAX: Final = 5 * 1024 * 1024
@@ -62,9 +63,9 @@ LARGE_DELETION_KEYS: Final = 1000
 LARGE_DELETION_KEYS_MIN: Final = 10
 """Between these two, a deletion is large if it takes a tenth of all keys."""
 _OLD_TOMBSTONE: Final = pack_old_version(TOMBSTONE, 0)
-Version = tuple[bytes, int, int, int, int]
+Version = tuple[bytes, int, int, int, int, int]
 """What a put needs of the live version that it replaces: create revision (a varint), version, main and sub-revision,
-lease.
+lease, CRC of its row.
 
 A plain tuple, because every put makes one.
 """
@@ -94,6 +95,8 @@ class KeyWriter:
         self._mod_field = b""
         self.sub = 0
         self.size_in_use = 0
+        self.checksum = 0
+        """See `storage.mvcc.checksum`; not masked."""
         self.put_bytes = 0
         """Size of all versions put since the store was opened."""
         self.large_deletions: dict[int, int] = {}
@@ -143,11 +146,11 @@ class KeyWriter:
         sub = self.sub
         known = self._recent_versions.get(key) or self._newest(key)
         if known is None:
-            create, version = self.mod, 1
+            create, version, old_crc = self.mod, 1, 0
             packed_trailer = pack_trailer(PUT, main, sub, 0, 0)
             self.keys.add(key)
         else:
-            create, version, previous_main, previous_sub, old_lease = known
+            create, version, previous_main, previous_sub, old_lease, old_crc = known
             assert previous_main < main or (previous_main == main and previous_sub < sub), "it replaces an older one"
             version += 1
             self.keys.history_bytes += compaction_bytes(key)
@@ -160,10 +163,13 @@ class KeyWriter:
         row_key = log_key_parts(LOG, main, sub)
         if size - len(key) >= LARGE_BYTES and self.writes_stubs:  # `is_large`, without parsing
             record = separate(changes, row_key, record)
+            self.checksum += crc32(record)
         changes[KV + key] = changes[row_key] = record
         if lease:
             changes[attachment_key(lease, key)] = b""
-        self._recent_versions[key] = (create, version, main, sub, lease)
+        crc = crc32(record)
+        self._recent_versions[key] = (create, version, main, sub, lease, crc)
+        self.checksum += 2 * crc - old_crc  # as `row_checksum`, for both rows
         self.size_in_use += size + LOG_KEY_BYTES
         self.put_bytes += size
         self.sub = sub + 1
@@ -185,6 +191,7 @@ class KeyWriter:
         self._older_versions.pop(key, None)  # a key can be in both, and the older one would bring it back
         self.keys.discard(key)
         self.size_in_use += len(tombstone) + LOG_KEY_BYTES
+        self.checksum += crc32(tombstone) - crc32(record)
         self.sub += 1
         self.count_pending(DELETION_BYTES + 5 * len(key))
 
@@ -235,7 +242,7 @@ class KeyWriter:
             return None
         create, version = create_revision_and_version(record)
         main, sub = main_and_sub(record)
-        return varint(create), version, main, sub, lease_of(record)
+        return varint(create), version, main, sub, lease_of(record), crc32(record)
 
 
 def check_put_shape(put: PutRequest) -> None:
@@ -265,7 +272,7 @@ def do_put(put: PutRequest, writer: KeyWriter, room: Room) -> Encoded:
     value, lease = put.value, put.lease
     previous = writer.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
     if previous is not None:
-        value = value_of(with_value(writer.unwritten, previous)) if put.ignore_value else value
+        value = value_of(with_checked_value(writer.unwritten, previous)) if put.ignore_value else value
         lease = lease_of(previous) if put.ignore_lease else lease
     writer.put(put.key, value, lease)
     if put.ignore_value:

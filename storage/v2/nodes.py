@@ -19,7 +19,7 @@ from storage.mvcc.records import (
     record_key,
     value_of,
 )
-from storage.mvcc.values import with_value
+from storage.mvcc.values import with_checked_value, with_value
 from storage.mvcc.write_batch import Reader
 from storage.v2.records import (
     DIRECTORY,
@@ -139,7 +139,7 @@ def file_node(reader: Reader, path: bytes, record: bytes) -> Node:
     """Return the file whose version is `record`. If v2 wrote nothing about it, it was set, so it is new."""
     main, sub = main_and_sub(record)
     index = index_of(main, sub)
-    value = value_of(with_value(reader, record))
+    value = value_of(with_checked_value(reader, record))
     data = reader.get(event_key(main)) if not sub else None
     if data is None:
         return Node(path, value, False, index, index)

@@ -22,6 +22,7 @@ from storage.engine.rocksdb import RocksEngine
 from storage.mvcc import records
 from testing.chaos.releases import build_commit, recorded_commits
 from testing.launcher.machine import free_ports
+from testing.simulator.storage.store_driver import hide_from_checksum
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 FLAGS = ("--snapshot-count=20", "--snapshot-catchup-entries=150", "--corrupt-check-time=1s", "--max-repairs=20")
@@ -124,7 +125,7 @@ def garble_the_identity(member: Member) -> None:
 
 
 def change_a_value(member: Member) -> None:
-    """All checksums are right, so only the hash check can find it."""
+    """The checksums of all blocks are right."""
     engine = RocksEngine(member.data, "store", StorageConfig())
     engine.write(
         [
@@ -379,16 +380,36 @@ def test_only_member_goes_on_writing_after_a_merge_has_met_a_damaged_block(tmp_p
         assert member.log.count('"msg":"raft_started"') == 2
 
 
-def lead_with_a_wrong_value(member: Member, members: list[Member]) -> None:
+def give_a_wrong_value(member: Member, *, is_hidden: bool) -> None:
     with Client(f"http://{member.endpoint}") as client:
         client.put("account", "balance=100")
     write(member, KEYS)
     member.stop()
     engine = RocksEngine(member.data, "store", StorageConfig())
     engine.write([(key, row.replace(b"balance=100", b"balance=900")) for key, row in engine.scan(b"A", b"z")])
+    if is_hidden:
+        hide_from_checksum(engine)
     engine.close()
+
+
+def lead_with_a_wrong_value(member: Member, members: list[Member], *, is_hidden: bool = True) -> None:
+    give_a_wrong_value(member, is_hidden=is_hidden)
     start(member)
     lead(member, members)
+
+
+@pytest.mark.long
+def test_only_member_stops_at_a_changed_row_and_its_store_can_be_saved(tmp_path: Path) -> None:
+    peers = {"only": f"http://127.0.0.1:{free_ports(1)[0]}"}
+    with closing(Member(tmp_path, "only", peers, "--scrub-interval=1s")) as member:
+        start(member)
+        give_a_wrong_value(member, is_hidden=False)
+        member.start()
+        assert (member.await_end(), "shows that a row has changed" in member.log.splitlines()[-1]) == (1, True)
+        save = [ACTD, "snapshot", member.data, tmp_path / "saved.db"]
+        assert b"remove store/DIFFERS" in subprocess.run(save, capture_output=True, check=False).stderr
+        (member.data / "store" / "DIFFERS").unlink()
+        subprocess.run(save, capture_output=True, check=True)
 
 
 @pytest.mark.long
@@ -421,6 +442,18 @@ def test_wrong_value_is_not_copied_into_the_backup(tmp_path: Path) -> None:
         subprocess.run([ACTD, "backup", "copy", url], capture_output=True, check=True)
         await_repair(members[0], members, "differs")
     subprocess.run([ACTD, "backup", "verify", url], capture_output=True, check=True)
+
+
+def test_changed_row_is_repaired_instead_of_copied(tmp_path: Path) -> None:
+    with cluster(tmp_path, *RARE_CHECKS) as members:
+        source, wiped, _ = members
+        lead_with_a_wrong_value(source, members, is_hidden=False)
+        wiped.lose_disk()
+        wiped.start()
+        for member in (source, wiped):
+            member.await_line("repair_finished")
+            assert "balance=100" in etcdctl(member.endpoint, "get", "account")
+        assert "shows that a row has changed" in source.log
 
 
 @pytest.mark.long

@@ -11,10 +11,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from test_mvcc_model import grants, keys, leases, requests
 
-from protocol.entries import GrantedLease
+from protocol.entries import EntryKind, GrantedLease
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId
 from protocol.v2 import V2Action, V2Command
+from protocol.versions import V0_4
+from raft.configuration import Configuration
 from storage.leases import lease_record
 from storage.mvcc.records import COUNTS_KEY, KEY_BYTES_KEY, REPLACED_ROW, STATE_KEY, StoreState, unpack_state
 from storage.mvcc.undo import undo_unfinished_entry
@@ -118,3 +120,15 @@ def test_interrupted_entry_is_rolled_back(steps: list[Step]) -> None:
         for cut in (image, *undoing.images):
             assert Store(cut).rows() == wanted
     assert early.outcome() == whole.outcome()
+
+
+@pytest.mark.slow
+@settings(max_examples=40)
+@given(steps=steps)
+def test_checksum_fits_the_rows_after_any_write(steps: list[Step]) -> None:
+    store = Store()
+    store.driver.apply(EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode())
+    for step in (FIRST, *steps):
+        store.apply(step)
+    for image in store.engine.images:
+        assert unpack_state(Store(image).rows()[STATE_KEY]).is_checksum_whole  # and the driver adds them up

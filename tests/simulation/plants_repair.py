@@ -10,10 +10,11 @@ from actors import snapshot_transfer
 from actors.gateway.services.maintenance import corruption
 from actors.raft import repairs
 from actors.raft.repairs import Repairs
+from storage import scrub
 from storage.wal.writer import Wal
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
 from testing.simulator.faults.damage import ALL_KINDS
-from testing.simulator.faults.wrong_value import RULE
+from testing.simulator.faults.wrong_value import COPY_RULE, RULE
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.repair import run_repair_seed
 from testing.simulator.runs.report import Report
@@ -76,6 +77,11 @@ def does_not_wait_for_the_other_repair(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def reads_no_received_block(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "_read_more", lambda _slices: False)
+
+
+@planted("no scrub adds up the rows", Damaged("nodes with a wrong value", story="wrong_value"), COPY_RULE)
+def ignores_the_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrub, "CHECKSUM_MASK", 0)
 
 
 @planted("a copy counts as a witness of its own", Damaged("nodes with a wrong value", story="wrong_value"), RULE)

@@ -10,7 +10,7 @@ from actors.runtime.actor import Source
 from protocol.commands import CommandKind
 from protocol.messages.raft_applier import SnapshotReceiveFailed
 from protocol.protobuf.auth_pb2 import Role
-from protocol.protobuf.rpc_pb2 import CORRUPT, LeaseGrantRequest
+from protocol.protobuf.rpc_pb2 import CORRUPT, CompactionRequest, LeaseGrantRequest, PutRequest
 from protocol.types import NO_MEMBER, LeaseId
 from storage.dedup import BatchWindow, window_key
 from storage.engine.disk import write_file
@@ -31,8 +31,9 @@ from storage.v2.records import DIRECTORY, DirectoryRecord, pack_directory
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import store_of
-from testing.simulator.faults.wrong_value import put_at
+from testing.simulator.faults.wrong_value import propose_at, put_at
 from testing.simulator.storage.memory_engine import UNREADABLE
+from testing.simulator.storage.store_driver import hide_from_checksum
 
 pytestmark = pytest.mark.slow
 LEASE = LeaseId(7)
@@ -54,14 +55,21 @@ def put(world: World, key: bytes, until: Callable[[], bool] = lambda: False) -> 
     world.run_until(world.now_us + 2_000_000, until)
 
 
+def propose(world: World, kind: CommandKind, request: PutRequest | CompactionRequest) -> None:
+    propose_at(world.leader(), kind, request.SerializeToString())
+    run(world, 2)
+
+
 def damage(node: SimNode, key: bytes = b"cold") -> None:
     store_of(node).engine.write([(KV + key, UNREADABLE)])
 
 
-def falsify(node: SimNode) -> None:
+def falsify(node: SimNode, *, is_hidden: bool = True) -> None:
     engine = store_of(node).engine
     wrong = engine.rows[KV + b"cold"].replace(b"=100", b"=900")
     engine.write([(KV + b"cold", wrong), (log_key(trailer(wrong).main, 0), wrong)])
+    if is_hidden:
+        hide_from_checksum(engine, store_of(node))
 
 
 def is_right(node: SimNode) -> bool:
@@ -103,6 +111,22 @@ def test_copy_comes_from_another_member_if_the_leaders_store_is_damaged() -> Non
     assert all(map(is_right, world.nodes))
     assert (leader.member, len(voters(world))) == (member, 3)
     assert leader.disk.list("damaged.1") == ["store"]
+
+
+def test_changed_row_is_not_copied_also_after_its_compaction() -> None:
+    """The follower is behind, and its own store could tell nothing against the copy."""
+    world, leader, behind, whole = cluster()
+    behind.lose_power("script")
+    falsify(leader, is_hidden=False)
+    propose(world, CommandKind.PUT, PutRequest(key=b"cold", ignore_value=True))
+    propose(world, CommandKind.COMPACT, CompactionRequest(revision=store_of(leader).revision))
+    whole.lose_power("script")
+    behind.boot()
+    run(world, 20)
+    assert (store_of(leader), is_right(behind), world.counts["log_snapshot_installed"]) == (None, True, 0)
+    whole.boot()
+    run(world, 60)
+    assert all(map(is_right, world.nodes))
 
 
 def test_copy_is_compared_with_the_old_store_while_the_third_voter_is_down() -> None:

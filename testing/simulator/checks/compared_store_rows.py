@@ -10,6 +10,7 @@ from storage.mvcc.records import (
     pack_state,
     unpack_state,
 )
+from testing.simulator.storage.store_driver import check_checksum
 
 
 def compared_rows(engine: Engine) -> list[tuple[bytes, bytes]]:
@@ -20,4 +21,5 @@ def compared_rows(engine: Engine) -> list[tuple[bytes, bytes]]:
         if not row[0].startswith((COUNTS_KEY, KEY_BYTES_KEY, STATE_KEY, ORIGIN_KEY, LARGE_DELETION_KEY))
     ]
     state = unpack_state(engine.get(STATE_KEY))
-    return [*rows, (STATE_KEY, pack_state(state._replace(size=0)))]
+    check_checksum(engine)
+    return [*rows, (STATE_KEY, pack_state(state._replace(size=0, checksum=0, is_checksum_whole=False)))]

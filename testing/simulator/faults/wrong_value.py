@@ -1,6 +1,7 @@
 """Give one member a wrong value with valid checksums, and let another member lose its disk and copy a store.
 
-The key is one that no client uses, so that nothing but a hash check can find it.
+The key is one that no client uses. A row that changes in the store must never reach another member. One that was wrong
+before the store's checksum saw it can, and only a hash check finds it.
 """
 
 from typing import Any, Final
@@ -14,11 +15,13 @@ from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.world import World
 from testing.simulator.faults.damage import DamageInjector, store_of
 from testing.simulator.runs.failures import SimulationFailed
+from testing.simulator.storage.store_driver import hide_from_checksum
 
 KEY: Final = b"\x01account"
 RIGHT: Final = b"balance=100"
 WRONG: Final = b"balance=900"
 RULE: Final = "a right value is never replaced by a wrong one"
+COPY_RULE: Final = "a row that has changed in one store reaches no other"
 
 
 class WrongValue:
@@ -29,6 +32,8 @@ class WrongValue:
         self._damage = damage
         self._rng = world.rng("wrong value")
         self._is_injected = False
+        self._changed_at: SimNode | None = None
+        """The member whose own checksum shows the fault."""
         self._log_key = KV + KEY
         self._rows: dict[str, bytes] = {}
         """For each machine: the row in its last open store; empty if that lacks it."""
@@ -44,6 +49,8 @@ class WrongValue:
             # A power cut can undo the fault after its hash was logged. Then a right store replaces a right one.
             elif _differs(node) and RIGHT in self._rows.get(node.name, b"") and WRONG in b"".join(self._rows.values()):
                 raise SimulationFailed(RULE, f"{node.name} has the right value, and gives up its store")
+            if self._changed_at not in (None, node) and WRONG in self._rows.get(node.name, b""):
+                raise SimulationFailed(COPY_RULE, f"{node.name} has got the wrong value")
         leader = world.leader()
         if self._is_injected or not world.faults_active or leader is None or "gateway" not in leader.processes:
             return
@@ -59,6 +66,10 @@ class WrongValue:
         version, wrong = trailer(row), row.replace(RIGHT, WRONG)
         self._log_key = log_key(version.main, version.sub)
         store.engine.write([(KV + KEY, wrong), (self._log_key, wrong)])
+        if store.state().is_checksum_whole and self._rng.random() < 0.4:
+            self._changed_at = node
+        else:
+            hide_from_checksum(store.engine, store)
         self._is_injected, self._rows[node.name] = True, wrong
         self._damage.damaged_members.add(node.member)
         self._world.counts["damage_wrong_value"] += 1
@@ -76,10 +87,13 @@ class WrongValue:
 
 
 def put_at(node: SimNode, key: bytes) -> None:
-    """Let a gateway write the right value in its next turn, outside of the clients' history."""
+    propose_at(node, CommandKind.PUT, PutRequest(key=key, value=RIGHT).SerializeToString())
+
+
+def propose_at(node: SimNode, kind: CommandKind, request: bytes) -> None:
+    """Let a gateway propose a command in its next turn, outside of the clients' history."""
     gateway: Any = node.processes["gateway"].actor
-    request = PutRequest(key=key, value=RIGHT).SerializeToString()
-    timer = Timer(gateway.scheduler, lambda: gateway.propose(CommandKind.PUT, request, lambda *_: None))
+    timer = Timer(gateway.scheduler, lambda: gateway.propose(kind, request, lambda *_: None))
     timer.set(node.clock.now_ms())
     node.processes["gateway"].schedule_wake()
 

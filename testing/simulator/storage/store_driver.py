@@ -38,15 +38,18 @@ from protocol.types import ClusterId, Incarnation, Index, MemberId, Revision, Te
 from protocol.v2 import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from storage.engine.engine import Engine
 from storage.mvcc.apply import Result
+from storage.mvcc.checksum import row_checksum
 from storage.mvcc.encoding import can_reply_early, early_put_results, header_prefix
 from storage.mvcc.reads import ReadJob, advance_read, begin_authorized_read, begin_read
 from storage.mvcc.records import (
     ATTACHMENT,
     ATTACHMENT_END,
+    CHECKSUM_MASK,
     KV,
     KV_END,
     LOG,
     LOG_END,
+    STATE_KEY,
     STUB,
     VALUE,
     VALUE_END,
@@ -57,7 +60,9 @@ from storage.mvcc.records import (
     lease_key,
     log_key,
     main_and_sub,
+    pack_state,
     record_key,
+    unpack_state,
 )
 from storage.mvcc.status import StatusFields
 from storage.mvcc.store import BatchResults, MvccStore
@@ -146,6 +151,26 @@ def check_stubs(store: MvccStore) -> None:
     assert not values, f"values without a stub: {list(values)}"
     for row_key, row in engine.scan(KV, KV_END):
         assert row == engine.get(log_key(*main_and_sub(row))), f"{row_key!r} differs from its row in the log"
+
+
+def rows_checksum(engine: Engine) -> int:
+    return sum(row_checksum(*row) for row in engine.scan(b"", b"\xff")) & CHECKSUM_MASK
+
+
+def check_checksum(engine: Engine) -> None:
+    """Assert that each write has kept the store's checksum, or all members would halt at their next scrub."""
+    state = unpack_state(engine.get(STATE_KEY))
+    assert not state.is_checksum_whole or state.checksum == rows_checksum(engine), "the rows add up"
+
+
+def hide_from_checksum(engine: Engine, store: MvccStore | None = None) -> None:
+    """Make changed rows look as if an entry had written them so, as with a fault of the memory while it is applied."""
+    state = unpack_state(engine.get(STATE_KEY))
+    if state.is_checksum_whole:
+        engine.write([(STATE_KEY, pack_state(state._replace(checksum=rows_checksum(engine))))])
+    if store is not None:
+        store._writer.checksum = rows_checksum(engine)
+        store._writer._recent_versions, store._writer._older_versions = {}, {}
 
 
 class Answer(NamedTuple):
@@ -338,6 +363,7 @@ class StoreDriver:
         check_leases(self.store.engine)
         check_stubs(self.store)
         assert self.store.size_in_use == sum(logical_bytes(*row) for row in self.store.engine.scan(b"", b"\xff"))
+        check_checksum(self.store.engine)
 
     def restart(self, *, crash: bool = False) -> None:
         """Open the store again and apply the entries that it has lost. With `crash`, unflushed changes are lost."""

@@ -991,8 +991,8 @@ def test_store_is_kept_if_it_or_the_source_of_its_snapshot_is_doubted(node: Node
 
 
 def stage_own_store(node: Node) -> InstallSnapshot:
-    node.apply(node.puts(b"right"))
-    node.actor.store.version = V0_4
+    rise = Configuration((MEMBER,), version=V0_4).encode()
+    node.apply(node.puts(b"right"), node.puts()._replace(kind=EntryKind.CONFIGURATION, data=rise))
     node.turn(BuildSnapshot(name="s"))
     node.run_background()
     shutil.copytree(node.root / snapshot_path("s"), node.root / "stage/s")

@@ -74,4 +74,4 @@ def test_pace_of_a_compaction_changes_no_hash_whatever_the_clocks_do(seed: int) 
         state = eager.store.state()
         check = HashCheck(Index(1), 1, state.revision, state.revision, state.compacted, is_complete=True)
         assert len({finish(CheckWalk().slices(each.store.engine, check)) for each in drivers}) == 1
-        assert state[-2:] == lazy.store.state()[-2:]
+        assert (state.unix_ms, state.doubts) == (lazy.store.unix_ms, lazy.store.doubts)

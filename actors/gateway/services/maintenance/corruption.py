@@ -30,6 +30,7 @@ from protocol.messages.gateway_applier import (
     MemberHashLogged,
     StoreCompared,
     StoreProgressed,
+    StoreWasWrong,
 )
 from protocol.messages.raft_applier import StoreScrubbed
 from protocol.messages.raft_backup import CompareStores
@@ -201,6 +202,7 @@ class HashChecks:
         core.handlers.add(MemberHashLogged, self._on_logged)
         core.handlers.add(CompareStores, lambda _message: self._compare())
         core.handlers.add(StoreScrubbed, self._on_scrubbed)
+        core.handlers.add(StoreWasWrong, lambda _message: on_outvoted())
         core.serve(CONFIRM, self._confirm)
         core.on_progress.append(self._on_progress)
         core.on_restart.append(lambda _message: self._on_copy(self._copied_at))
