@@ -37,7 +37,8 @@ from raft.transfer import LeadershipTransfer
 from raft.upgrade import next_version
 
 PROMOTION_LAG_ENTRIES_MAX: Final = 100
-"""The number of entries that a learner can lack when it becomes a voter."""
+PROMOTION_LAG_BYTES_MAX: Final = 4 << 20
+"""What a learner can lack when it becomes a voter. The next write can have to wait for that."""
 
 
 CHANGES_WAITING_MAX: Final = 64
@@ -65,7 +66,8 @@ def has_caught_up(state: MemberState, learner: MemberId) -> bool:
     if progress.is_unverified or not is_active(state, learner):
         return False
     behind = state.log.last.index - progress.matched
-    return progress.state is ProgressState.REPLICATE and behind <= PROMOTION_LAG_ENTRIES_MAX
+    is_near = progress.state is ProgressState.REPLICATE and behind <= PROMOTION_LAG_ENTRIES_MAX
+    return is_near and state.log.bytes_between(progress.matched, state.commit) <= PROMOTION_LAG_BYTES_MAX
 
 
 def committed_configuration(state: MemberState) -> Configuration:

@@ -9,6 +9,7 @@ from protocol.errors import ErrorCode, PeerFault
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.messages.peer import ConfirmMembership, ForwardMemberChange, ForwardMemberChangeReply, Heartbeat
 from protocol.types import Index, MemberId, Millis, StoreId, Term
+from raft import membership
 from raft.configuration import Configuration
 from raft.membership import CHANGES_WAITING_MAX, bind_store
 from raft.roles import Cause, Role
@@ -311,6 +312,18 @@ def test_only_learner_that_has_caught_up_is_promoted(members: Members) -> None:
     assert members.configuration().voters == (1, 2, 3), "a learner is promoted only on request"
     assert members.ask(promote(4), at=2) is ErrorCode.OK
     assert members.configuration().voters == (1, 2, 3, 4)
+
+
+def test_learner_that_lacks_a_few_large_entries_has_not_caught_up(members: Members) -> None:
+    assert members.ask(add(4, learner=True)) is ErrorCode.OK
+    members.cluster.add_member(4)
+    members.cluster.advance(1000)
+    members.cluster.crash(4)
+    for _ in range(5):
+        assert membership.has_caught_up(members.cluster.core(1), N4)
+        members.cluster.propose(1, bytes(1_000_000))
+        members.cluster.advance(10)
+    assert not membership.has_caught_up(members.cluster.core(1), N4)
 
 
 def test_voter_is_added_only_if_quorum_is_started() -> None:
