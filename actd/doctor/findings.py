@@ -58,8 +58,8 @@ _OWN_STATES: Final = {
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),
     "superseded": (
-        "does not vote beside a newer timeline",
-        "While it had no leader, it has met a cluster that was recovered, forced or restored, or has newer CAs.",
+        "does not vote beside another timeline",
+        "It has met a cluster that was recovered, forced or restored, has newer CAs, or is older than its empty one.",
         "Choose that one here; or if it was a mistake, stop it and choose this member's own:",
         ("actd timeline show", "actd timeline keep TIMELINE"),
     ),

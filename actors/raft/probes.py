@@ -28,6 +28,7 @@ from protocol.entries import LOG_START, STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.messages import peer
 from protocol.messages.gateway_raft import ListSilentMembers, SilentMembersListed, VolumeFilled, VolumeNeeded
 from protocol.messages.raft_applier import MarksChanged
+from protocol.node import Sighting
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from raft.core import Raft
@@ -77,7 +78,8 @@ class PeerProbes:
         """`after_round` shares the timer of the pings."""
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
-        self.on_marks: Callable[[Raft, MemberId, bool], None] = lambda _core, _member, _has_marks: None
+        self.on_marks: Callable[[Raft, MemberId, peer.DurablePingReply], None] = lambda _core, _member, _reply: None
+        self.vanished: Callable[[Raft], tuple[Sighting, ...]] = lambda _core: ()
         """Gets what each reply says of its sender's directory."""
         self.has_marks: bool | None = None
         self.claims = Claims(actor)
@@ -278,8 +280,7 @@ class PeerProbes:
                 shares_leader = message.has_leader and message.shares_leader
                 link.shares_leader_until = now + SAMPLES * PING_INTERVAL_MS if shares_leader else -1
                 self.claims.on_commit(core, sender, message.committed, now)
-                if message.has_marks is not None:
-                    self.on_marks(core, sender, message.has_marks)
+                self.on_marks(core, sender, message)
             self._backup.on_fitness(core, self._of_voters(core), now)  # before a new leader's first upload
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
@@ -311,6 +312,7 @@ class PeerProbes:
             fitness=self._fitness(core, now),
             committed=LogPosition(core.log.term_at(index) or Term(0), index),
             has_marks=self.has_marks,
+            vanished=self.vanished(core),
         )
 
 

@@ -23,7 +23,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_sil
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import after_ping, after_report, after_request, after_sight, vanished
+from actors.raft.vanished import after_hearsay, after_ping, after_report, after_request, after_sight, vanished, without
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -109,7 +109,7 @@ class Timelines:
         self._highest_ms = highest_ms
         self._actor = actor
         self._addresses = addresses
-        self._probes, probes.on_marks = probes, self._on_marks
+        self._probes, probes.on_marks, probes.vanished = probes, self._on_marks, self._surely_vanished
         self._random_bits = random_bits
         self.memory = actor.identity.memory
         self.own = self.memory.timeline
@@ -119,8 +119,8 @@ class Timelines:
         self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
         self._asked_about: list[TimelineId] = []
-        self._diverged_until = Millis(0)
-        """For so long another history of the own timeline counts as heard."""
+        self._diverged_until = self._leaving_until = Millis(0)
+        """For so long another history of the own timeline counts as heard; and the nodes that ask to leave theirs."""
         self._ticket = 0
         self.echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
@@ -494,10 +494,9 @@ class Timelines:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
         # A restore gives its member a new directory, which the members of its parent cannot know.
-        is_meant = self._is_called(report) or report.ticket == OPEN_TICKET
-        may_know = is_proven or may_be_source or (is_relative and is_meant) or self._is_misplaced(core, report)
-        may_know |= report.timeline == self.memory.withdrawn_for
-        may_know |= report.age_ms < NEWBORN_MS and self._is_called(report)  # it is to give way
+        may_know = is_proven or may_be_source or (is_relative and report.ticket == OPEN_TICKET)
+        may_know |= self._is_called(report)  # only the caller can note that this history was at its member's address
+        may_know |= self._is_misplaced(core, report) or report.timeline == self.memory.withdrawn_for
         if report.ticket and (may_know or self._age_ms(core, now) is not None) and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core))))
         self._judge(core, now)
@@ -551,8 +550,12 @@ class Timelines:
             self._remember(after_sight(self.memory, core.configuration, self.own, urls))
             self._probes.claims.on_other_history(core, sender)
 
-    def _on_marks(self, core: Raft, member: MemberId, has_marks: bool) -> None:
-        self._remember(after_ping(self.memory, core.configuration, member, has_marks=has_marks))
+    def _on_marks(self, core: Raft, member: MemberId, reply: peer.DurablePingReply) -> None:
+        memory = after_hearsay(self.memory, reply.vanished if reply.has_leader and reply.shares_leader else ())
+        for keeper, has_marks in ((member, reply.has_marks), (core.member, self._probes.has_marks)):
+            if has_marks is not None:
+                memory = after_ping(memory, core.configuration, keeper, has_marks=has_marks)
+        self._remember(memory)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
         """Look for the rivals of another member, once: a forced one calls nobody, and each must `note_met` itself."""
@@ -715,7 +718,7 @@ class Timelines:
             is_foreign=rival.is_foreign or not report.last.index,
             is_superseded=successor is not None and not (self._has_had_leader or report.timeline in memory.kept),
             is_second=is_second and report.timeline not in memory.kept,
-            is_of_majority=memory.superseded_by == report.timeline or hears_majority,
+            is_of_majority=(memory.superseded_by == report.timeline and not memory.has_left) or hears_majority,
         )
 
     def _judge(self, core: Raft, now: Millis) -> None:
@@ -728,7 +731,11 @@ class Timelines:
             if _has_leader(core) and (rival.is_removed or rival.successor(self.own) is not None):
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
-            if self._act(core, rival, decide(evidence), Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
+            if (
+                verdict := decide(evidence)
+            ) is Verdict.LEAVE:  # silence must not make this timeline the right one again
+                self._remember(self.memory._replace(superseded_by=timeline, has_left=True))
+            if self._act(core, rival, verdict, Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
             is_about_to_leave |= decide(evidence._replace(has_quorum=False)) is not Verdict.STAY
         self._judge_removal(core, now, has_quorum=has_quorum)
@@ -765,8 +772,8 @@ class Timelines:
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
     def _supersede(self, successor: TimelineId) -> None:
-        if not self.memory.superseded_by:
-            self._remember(self.memory._replace(superseded_by=successor))
+        if not self.memory.superseded_by or self.memory.has_left:
+            self._remember(self.memory._replace(superseded_by=successor, has_left=False))
             self._log_superseded()
 
     def _log_superseded(self) -> None:
@@ -774,6 +781,8 @@ class Timelines:
         reason = f"timeline {other} was recovered, forced or restored, and has served without this member"
         rival = self.rivals.get(self.memory.superseded_by)
         joining = "`actdctl doctor` says how to join that one" if rival is None else rival.joining
+        if self.memory.has_left:
+            reason, joining = f"it has begun to leave for timeline {other}", "start the members of that one"
         if self.memory.superseded_by == UNHEARD:
             reason, joining = "its cluster has gone on with CAs that it has missed", "`actd join` it with a new token"
         remedy = f"{joining}; `actd timeline keep {own}` serves this one"
@@ -857,7 +866,7 @@ class Timelines:
             kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, memory.superseded_by])
             kept.pop(NO_TIMELINE, None)
             met = tuple([each for each in memory.met if each != BEFORE_UPGRADE.id])
-            memory = memory._replace(superseded_by=NO_TIMELINE, met=met, sightings=())
+            memory = without(memory, memory.sightings)._replace(superseded_by=NO_TIMELINE, met=met)
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -871,10 +880,17 @@ class Timelines:
 
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
         heard = [*self.rivals, self.own] if core.now < self._diverged_until else self.rivals
-        return vanished(self.memory, core.configuration, heard)
+        return vanished(self.memory, core.configuration, heard, are_leavers_heard=core.now < self._leaving_until)
+
+    def _surely_vanished(self, core: Raft) -> tuple[Sighting, ...]:
+        """After a start this member has not heard anybody yet."""
+        has_listened = core.now - self._started_at > RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+        return self.vanished(core) if has_listened and self.memory.sightings else ()
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))
+        if request.damage == Damage.REMOVED.value:
+            self._leaving_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
         table = core.configuration
         has_data = request.old_store != NO_STORE or request.damage != Damage.EMPTY.value
         if has_data and len(table.members) == 1 and find_member(table, request) == NO_MEMBER:

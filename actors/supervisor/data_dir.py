@@ -102,6 +102,8 @@ NODE_FILE_NAMES: Final = frozenset((
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
 _REMEMBERED: Final = ("met", "kept", "withdrawn_for", "superseded_by")
+_STORED: Final = sorted({*Memory._fields} - {*_REMEMBERED, "timeline", "is_copy", "has_moved"})
+"""The fields of `Memory` that are stored as they are."""
 PRIVATE_UMASK: Final = 0o077
 INCARNATION_EPOCH_S: Final = 1_767_225_600
 """The year 2026. The seconds since then fit an incarnation until 2060."""
@@ -630,7 +632,7 @@ class DataDirectory:
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
             self._incarnation, self._was_replaced, self._loss = 0, True, None
-            self.memory = Memory(joined.timeline)
+            self.memory = repair.memory_after(self.memory)
             if not exists(self._log_parent / WAL_DIR):
                 self._link_log()
             self._write()
@@ -734,17 +736,11 @@ class DataDirectory:
             met, kept, withdrawn, superseded = ([int(each, 16) for each in known.get(key, ())] for key in _REMEMBERED)
             is_copy = is_other_place(self._place, self.path)
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
-            facts = (
-                is_copy,
-                bool(known.get("has_caught_up")),
-                self._led_urls not in ([], self._own_urls),
-                sum(superseded),
-                known.get("former_urls", ()),
-                known.get("sightings", ()),
-                bool(known.get("is_established")),
-                known.get("copied_generation", 0),
-            )
-            self.memory = TypeAdapter(Memory).validate_python((self.memory.timeline, met, kept, sum(withdrawn), *facts))
+            has_moved = self._led_urls not in ([], self._own_urls)
+            facts = Memory(self.memory.timeline, is_copy=is_copy, has_moved=has_moved)._asdict()
+            facts |= dict(zip(_REMEMBERED, (met, kept, sum(withdrawn), sum(superseded)), strict=True))
+            facts |= {key: known[key] for key in _STORED if key in known}
+            self.memory = TypeAdapter(Memory).validate_python([*facts.values()])
             self._is_version_checked = known.get("oldest_version") == OLDEST
             self._was_replaced = known.get("was_replaced", False) and known["name"] == self._name
         except OSError as error:
@@ -866,11 +862,7 @@ class DataDirectory:
                 "is_fork": self.is_fork,
                 "origin_urls": self._origin_urls,
                 "backup": self.last_backup,
-                "has_caught_up": memory.has_caught_up,
-                "former_urls": memory.former_urls,
-                "sightings": memory.sightings,
-                "is_established": memory.is_established,
-                "copied_generation": memory.copied_generation,
+                **{key: getattr(memory, key) for key in _STORED},
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},
                 "founders": [

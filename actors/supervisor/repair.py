@@ -27,6 +27,7 @@ from protocol.entries import LOG_START
 from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
 from protocol.files import files_in, is_symlink
 from protocol.messages import peer
+from protocol.node import SIGHTINGS_MAX, Memory, Sighting
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
 from protocol.timeline import (
     BEFORE_UPGRADE,
@@ -130,6 +131,8 @@ class Repair:
         self.has_met_members = False
         self.joined: JoinedCluster | None = None
         """The new identity, once the repair is granted."""
+        self.strangers: dict[str, TimelineId] = {}
+        """The other histories with writes that have called it from its members' addresses."""
         self.on_removed: Callable[[], None] = lambda: None
         """Is called before the node ends because an operator has removed its member."""
         self.gives_way_to_backup: list[tuple[str, ...]] | None = None
@@ -250,6 +253,8 @@ class Repair:
                         self._add_contacts(url for view in message.members for url in view.peer_urls)
 
     def _on_other_request(self, request: peer.RepairRequest) -> None:
+        if request.damage == Damage.REMOVED.value:  # it leaves that history, and marks its writes
+            self.strangers = {url: each for url, each in self.strangers.items() if url not in request.peer_urls}
         if self.gives_way_to_backup and request.damage == Damage.EMPTY.value:
             asking = set(request.peer_urls)
             self.gives_way_to_backup = [urls for urls in self.gives_way_to_backup if asking.isdisjoint(urls)]
@@ -270,6 +275,9 @@ class Repair:
         """
         ids = [each.id for each in report.lineage]
         is_other = self._is_stranger(report) or self._has_parted_from(report)
+        writes = dict(report.writes).get(self._timeline)
+        if self._is_stranger(report) and self._leaves is None and writes and (writes.number or writes.cut):
+            self.strangers |= {url: report.timeline for url in report.peer_urls if url in self.contacts}
         if report.ticket and report.called[1] and self._leaves is None and is_other:
             self._stranger = report
             self.waits_for = ONLY_OTHER_TIMELINE if self.predates_timelines else self.waits_for
@@ -357,6 +365,13 @@ class Repair:
         if after is None or (earlier is not None and earlier.after <= after):
             return earlier
         return Unshared(after, self._old_store, unix_s, str(self.damaged))
+
+    def memory_after(self, memory: Memory) -> Memory:
+        """Return what the node remembers with its new identity."""
+        assert self.joined is not None, "the repair was granted"
+        seen = [Sighting(timeline, url) for url, timeline in self.strangers.items()]
+        memory = memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
+        return memory.anew(self.joined.timeline, self.damaged.damage)
 
     def set_aside(self, disk: Disk, unix_s: int, *, supersedes: bool) -> RepairStory:
         """Move the old data aside as `move_aside` does, and note the repair. The caller then stores the new identity.

@@ -323,9 +323,9 @@ class Supervisor:
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
             ask_for_repair(repair, node.peer_listeners, tls, report)
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
-            return json.dumps([joined, damaged.unshared_after]).encode()
+            return json.dumps([joined, damaged.unshared_after, repair.strangers]).encode()
 
-        joined, damaged.unshared_after = json.loads(self._in_child(ask))
+        joined, damaged.unshared_after, repair.strangers = json.loads(self._in_child(ask))
         if not joined:
             if is_leaving:
                 self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")

@@ -12,6 +12,7 @@ from protocol.entries import LOG_START, Entry, LogPosition, validated_by_positio
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
+from protocol.node import SIGHTINGS_MAX, Sighting
 from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Lineage, Timeline, TimelineId
 from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
@@ -317,6 +318,8 @@ class DurablePingReply(PingReply):
     """Its last committed entry. Unlike `durable`, it is also told to a member that has not answered yet."""
     has_marks: bool | None = None
     """As in `MarksChanged`; None until it knows."""
+    vanished: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)] = ()
+    """The writes that it reports as vanished. The finding must outlast the disk of any member."""
 
 
 class ApplierBehind(Message):

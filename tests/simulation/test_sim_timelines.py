@@ -226,3 +226,31 @@ def test_lost_majority_elects_nobody_although_the_survivor_cannot_call_it(
     monkeypatch.setitem(ACCIDENTS, "story", return_under_stale_names)
     options = Options(nodes=3, faults=frozenset(), ticks=600)
     run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), stayed_out=1)
+
+
+@pytest.mark.slow
+def test_members_that_have_left_for_a_recovery_do_not_serve_while_it_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_the_survivor(accidents: Accidents) -> Script:
+        world = accidents._world
+        survivor, *others = world.sites
+        for site in others:
+            site.is_away = True
+            site.node.lose_power("script")
+        yield 4
+        yield from recover(world, survivor)
+        for site in others:
+            site.come_back()
+        while not all(site.departure for site in others):
+            yield 0.001
+        cut = accidents._cut_off([survivor], 0)
+        next(cut)
+        while not all(site.core for site in others):
+            yield 1
+        yield 15
+        assert not any(site.core.leading for site in others if site.core)
+        world.counts["waited"] += 1
+        next(cut, None)
+
+    monkeypatch.setitem(ACCIDENTS, "story", lose_the_survivor)
+    options = Options(nodes=3, faults=frozenset(), ticks=2000)
+    run_until(lambda seed: run_timeline_seed(seed, options, accidents=("story",)), waited=1)

@@ -436,8 +436,8 @@ class Process:
             self._halting = True
             self.world.at(leave_us, self._halt, halt)
         if halt is not None and halt.failed:
-            # A failed actor sends nothing more: the messages of this turn are dropped.
-            effects = [effect for effect in effects if isinstance(effect, Log)]
+            # A failed actor sends nothing more: the messages of this turn are dropped, except to the supervisor.
+            effects = [effect for effect in effects if isinstance(effect, Log | SendOperator)]
         for effect in effects:
             if isinstance(effect, Send):
                 self.observer.observe_send(self, effect.to, effect.message)

@@ -181,6 +181,7 @@ class RepairingNode:
         self._owner.has_had_log |= node.disk.exists(WAL_DIR)
         if world.faults_active and node.rng.random() < CUT_CHANCE:
             node.faulty_disk.cut_power_after(node.rng.randrange(25))
+        kept = repair.memory_after(node.memory)
         node.memory = node.memory._replace(timeline=joined.timeline)
         try:
             repair.note_log(node.faulty_disk, node.faulty_disk)
@@ -190,13 +191,19 @@ class RepairingNode:
             node.lose_power("mid_repair")
             return
         world.at(
-            world.now_us + 1 + node.faulty_disk.take_waited_us(), self._start, joined, repair.store, node.boot_count
+            world.now_us + 1 + node.faulty_disk.take_waited_us(),
+            self._start,
+            joined,
+            repair.store,
+            kept,
+            node.boot_count,
         )
 
-    def _start(self, joined: JoinedCluster, store: StoreId, boot_count: int) -> None:
+    def _start(self, joined: JoinedCluster, store: StoreId, kept: Memory, boot_count: int) -> None:
         """Start the actors after the identity was written to disk."""
         node = self._node
         if node.powered and node.boot_count == boot_count:
             self._world.counts["repair_new_identity"] += 1
             self._owner.become(joined, store, NodeLogs())
+            node.memory = kept
             node.start_actors()

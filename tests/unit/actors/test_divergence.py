@@ -15,7 +15,7 @@ from actors.raft.rival import Rival, _has_branch, _shows_rollback, counted
 from actors.raft.timelines import NEWBORN_MS
 from actors.raft.writes import WriteCount
 from actors.runtime.actor import Source
-from actors.runtime.effects import Log, SendOperator, SendToUrl
+from actors.runtime.effects import Answer, Log, SendOperator, SendToUrl
 from actors.supervisor.repair import NO_ANSWER, OWN_CONTACTS_FIRST, SUCCESSOR_REPORTS, UNANSWERED_MAX, Repair
 from protocol import codec
 from protocol.damage import Damage, Damaged
@@ -932,3 +932,29 @@ def test_unknown_node_of_release_0_3_counts_against_an_only_member_only_with_a_q
     message = heartbeat if leads else peer.HeartbeatReply(term=term, round=0)
     driver.actor.handle(message, Source("raft", STRANGER, StoreId(3), TimelineId(7)), driver.now)
     assert [each.is_judged for each in driver.actor.timelines.rivals.values()] == [leads]
+
+
+@pytest.mark.parametrize(("writes", "leaves"), [(0, False), (3, False), (3, True)])
+def test_damaged_node_remembers_a_stranger_with_writes_at_a_members_address(writes: int, *, leaves: bool) -> None:
+    own, urls = EMPTY_LINEAGE[0].named(8, 0).id, ("http://n2:1", "http://anybody:1")
+    repair = damaged_node(own)
+    repair.contacts, repair.joined = [urls[0]], mock.Mock(timeline=own)
+    counts = ((own, peer.Writes(writes, is_exact=True, cut=0)),)
+    facts = {"timeline": FOUNDED.id, "lineage": (FOUNDED,), "peer_urls": urls, "writes": counts}
+    repair._on_report(peer.BLANK_REPORT.model_copy(update=facts))
+    damage = Damage.REMOVED if leaves else Damage.EMPTY
+    repair._on_other_request(peer.RepairRequest(peer_urls=urls, member=N2, damage=damage.value, store=9, ticket=b""))
+    seen = [each[:2] for each in repair.memory_after(Memory(own)).sightings]
+    assert seen == [(FOUNDED.id, urls[0])] * (writes > 0 and not leaves)
+
+
+@pytest.mark.parametrize("name", ["n1", "another"])
+def test_unrelated_cluster_of_any_age_gets_an_answer_if_it_calls_this_member(name: str) -> None:
+    driver = only_voter()
+    timelines, other = driver.actor.timelines, EMPTY_LINEAGE[0].named(8, 0)
+    driver.actor.identity = driver.actor.identity._replace(name="n1")
+    facts = {"timeline": other.id, "lineage": (other,), "age_ms": 2 * NEWBORN_MS, "ticket": 9, "proofs": ()}
+    call = timelines._report(raft_of(driver)).model_copy(update=facts | {"called": (name, "http://n1:2380")})
+    with mock.patch.object(timelines, "_age_ms", return_value=None):
+        effects = driver.actor.handle(call, Source("raft"), driver.now)
+    assert any(isinstance(each, Answer) for each in effects) == (name == "n1")

@@ -9,13 +9,14 @@ from test_peer_admission import raft_of
 from test_probes import pinging_driver
 from test_raft import N2, N3
 
-from actors.raft.vanished import after_ping, after_report, after_sight, vanished
+from actors.raft.vanished import after_ping, after_report, after_request, after_sight, vanished
 from protocol.damage import Damage
 from protocol.entries import LOG_START, LogPosition
 from protocol.messages import peer
 from protocol.node import Memory, Sighting
 from protocol.timeline import TimelineId
 from protocol.types import MemberId, StoreId
+from protocol.versions import V0_4
 
 
 @pytest.mark.parametrize(
@@ -24,10 +25,10 @@ from protocol.types import MemberId, StoreId
         ((True,), Damage.EMPTY, True),
         ((True, None), Damage.OUTDATED, True),
         ((True, False), Damage.EMPTY, False),
-        ((True,), Damage.LOG, False),
+        ((True,), Damage.LOG, True),
         ((False,), Damage.EMPTY, False),
     ],
-    ids=["lost", "hidden after a restart", "dismissed", "kept by its successor", "none"],
+    ids=["lost", "hidden after a restart", "dismissed", "lost before its successor tells of it", "none"],
 )
 def test_marks_of_a_replaced_member(answers: tuple[bool | None, ...], damage: Damage, *, is_reported: bool) -> None:
     driver = pinging_driver()
@@ -93,6 +94,7 @@ def test_only_the_request_of_the_history_that_was_seen_settles_it(asks: str, *, 
         report(driver, N3, **right | seen)
     request = peer.RepairRequest(peer_urls=urls, member=N3, damage="removed", store=StoreId(99), ticket=b"")
     timelines.on_repair_request(core, request)
+    timelines.memory = after_ping(timelines.memory, core.configuration, N3, has_marks=False)
     left = [each for each in timelines.memory.sightings if each.is_split or each.timeline == other.id]
     assert bool(left) == (asks == "another one")
 
@@ -114,3 +116,47 @@ def test_awaited_member_has_the_history_only_with_the_commit_that_was_seen(
     assert [each.is_hidden for each in after_report(memory, theirs, urls, is_rolled_back=False).sightings] == [
         is_hidden
     ]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_request_to_leave_ends_nothing_before_a_successor_has_spoken(*, is_lost: bool) -> None:
+    table = replace(raft_of(pinging_driver()).configuration, version=V0_4)
+    urls = table.members[N3].peer_urls
+    memory = after_sight(Memory(FOUNDED.id), table, RECOVERED.id, urls)
+    for damage in ("removed", "empty")[: 1 + is_lost]:
+        request = peer.RepairRequest(peer_urls=urls, member=N3, damage=damage, store=StoreId(99), ticket=b"")
+        memory = after_request(memory, table, request)
+        assert vanished(memory, table, ())
+    assert bool(vanished(after_ping(memory, table, N3, has_marks=False), table, ())) == is_lost
+
+
+@pytest.mark.parametrize("shares_leader", [False, True])
+def test_finding_of_a_member_is_taken_over_until_a_person_ends_it(*, shares_leader: bool) -> None:
+    driver = pinging_driver()
+    core, timelines, seen = raft_of(driver), driver.actor.timelines, Sighting(RECOVERED.id, "http://n9:2380")
+    facts = {"sent_at": driver.now, "unix_ms": 0, "has_leader": True, "shares_leader": shares_leader}
+    reply = peer.DurablePingReply(durable=LOG_START, asker=LOG_START, vanished=(seen,), **facts)
+    driver.turn(reply, sender=N3)
+    assert timelines.vanished(core) == (seen,) * shares_leader
+    timelines.on_chosen(core, timelines.own, driver.now)
+    driver.turn(reply, sender=N3)
+    assert not timelines.vanished(core)
+
+
+@pytest.mark.parametrize(
+    ("joined", "damage", "kept"),
+    [
+        (FOUNDED.id, Damage.LOG, "other split mark"),
+        (FOUNDED.id, Damage.OUTDATED, "other mark"),
+        (RECOVERED.id, Damage.REMOVED, "split mark"),
+    ],
+)
+def test_repair_keeps_what_was_seen_of_histories_that_it_does_not_join(
+    joined: TimelineId, damage: Damage, kept: str
+) -> None:
+    seen = (
+        Sighting(RECOVERED.id, "other"),
+        Sighting(FOUNDED.id, "split", is_split=True),
+        Sighting(FOUNDED.id, "mark", N3),
+    )
+    assert [each.peer_url for each in Memory(FOUNDED.id, sightings=seen).anew(joined, damage).sightings] == kept.split()
