@@ -19,13 +19,14 @@ from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVer
 from protocol.message import Message
 from protocol.messages import lifecycle, raft_wal
 from protocol.node import NodeIdentity
-from protocol.types import Millis
+from protocol.types import Index, Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import ProgressCallback, no_report
 from storage.wal.writer import Segment, Wal, WalOwner
 
 RECOVERED_BYTES_MAX = 4 * 1024 * 1024
 """Bytes of entries in one `LogRecovered`."""
+DROP_PERIOD_MS = 100
 FIRST_SCRUB_MS = 600_000
 """A start reads the log too, but maybe from the page cache."""
 RETRY_SCRUB_MS = 30_000
@@ -62,7 +63,9 @@ class WalActor:
         self._delayed_answer: raft_wal.EntriesPersisted | None = None
         """The acknowledgement that raft has not received yet; it must be sent at `_answer_at`."""
         self._unsent_entries: deque[Entry] = deque()
-        """Recovered entries that raft has not requested yet."""
+        """Recovered entries that raft has not requested yet, up to `_recovered_to`."""
+        self._recovered_to = Index(0)
+        self._drop_at: Millis | None = None
         self._handlers: Handlers[[Millis], list[Effect]] = Handlers()
         self._handlers.add(raft_wal.PersistEntries, self._on_persist)
         self._handlers.add(raft_wal.CutLog, self._on_cut)
@@ -82,8 +85,7 @@ class WalActor:
             return [Halt(str(error), failed=True, fatal=True, damage=damage)]
         except DiskFailed as error:
             return [Halt(str(error), failed=True, fatal=True)]
-        self._unsent_entries.extend(self._wal.recovered)
-        self._wal.recovered = ()
+        self._recovered_to = self._wal.mark.index
         self._plan_scrub(now, min(FIRST_SCRUB_MS, self._config.scrub_interval_ms))
         if self._wal.torn_bytes:
             return [Log("warning", "wal_tail_cut", {"bytes": self._wal.torn_bytes, "where": self._wal.torn_at})]
@@ -93,12 +95,14 @@ class WalActor:
         return self._handlers.of(message)(message, now)
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Send a delayed acknowledgement, and read a slice of the log, when these are due."""
+        """Send a delayed acknowledgement, read a slice of the log, and delete segments, when these are due."""
         if self.deadline is None or now < self.deadline:
             return []
         effects = self._answer() if self._answer_at is not None and now >= self._answer_at else []
         if self._scrub_at is not None and now >= self._scrub_at:
             effects += self._halt_on_disk_failure(lambda: self._advance_scrub(now))
+        if self._drop_at is not None and now >= self._drop_at:
+            effects += self._halt_on_disk_failure(lambda: self._drop_more(now))
         return effects
 
     def end_turn(self, now: Millis) -> list[Effect]:
@@ -117,7 +121,9 @@ class WalActor:
         return []
 
     def _on_cut(self, message: raft_wal.CutLog, now: Millis) -> list[Effect]:
-        return self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer(), *self._cut(message)])
+        return self._halt_on_disk_failure(
+            lambda: [*self._write_pending(now), *self._answer(), *self._cut(message, now)]
+        )
 
     def _on_stop(self, _message: lifecycle.StopActor, now: Millis) -> list[Effect]:
         effects = self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer()])
@@ -163,12 +169,22 @@ class WalActor:
 
     def _answer(self) -> list[Effect]:
         answer, self._delayed_answer = self._delayed_answer, None
-        self._answer_at, self.deadline = None, self._scrub_at
+        self._answer_at, self.deadline = None, earlier(self._scrub_at, self._drop_at)
         return [] if answer is None else [Send("raft", answer)]
 
     def _plan_scrub(self, now: Millis, wait_ms: int) -> None:
         self._scrub_at = Millis(now + wait_ms) if wait_ms else None
-        self.deadline = earlier(self._answer_at, self._scrub_at)
+        self.deadline = earlier(self._answer_at, earlier(self._scrub_at, self._drop_at))
+
+    def _plan_drop(self, wal: Wal, now: Millis) -> None:
+        self._drop_at = Millis(now + DROP_PERIOD_MS) if wal.has_obsolete_segment else None
+        self.deadline = earlier(self._answer_at, earlier(self._scrub_at, self._drop_at))
+
+    def _drop_more(self, now: Millis) -> list[Effect]:
+        assert self._wal is not None, "the log is open"
+        self._wal.drop_segments()
+        self._plan_drop(self._wal, now)
+        return []
 
     def _advance_scrub(self, now: Millis) -> list[Effect]:
         """Raft has the entries in memory, so damage costs nothing if they reach the store before the next start."""
@@ -197,23 +213,32 @@ class WalActor:
         log = Log("error", "log_damaged", {"file": damaged.path, "remedy": "check the disk; a cut deletes this file"})
         return [log, Send("raft", raft_wal.LogDamaged(until=until))]
 
-    def _cut(self, message: raft_wal.CutLog) -> list[Effect]:
+    def _cut(self, message: raft_wal.CutLog, now: Millis) -> list[Effect]:
         wal = self._wal
         assert wal is not None, "the log is open before the first cut"
         self.metrics.count("etcd_disk_wal_write_bytes_total", wal.set_mark(message.mark))
+        self._plan_drop(wal, now)
         return [Send("raft", raft_wal.LogCut(ticket=message.ticket))]
 
     def _send_recovered(self) -> list[Effect]:
-        """Send the next part of the recovered log and drop it here: a long log must not be in memory several times."""
-        wal = self._wal
+        """Send the next part of the log, which can be larger than the memory."""
+        wal, unsent = self._wal, self._unsent_entries
         assert wal is not None, "the log is open"
         part: list[Entry] = []
         size = 0
-        while self._unsent_entries and (not part or size + len(self._unsent_entries[0].data) <= RECOVERED_BYTES_MAX):
-            entry = self._unsent_entries.popleft()
-            part.append(entry)
-            size += len(entry.data)
+        while unsent or self._recovered_to < wal.last_index:
+            if not unsent:
+                try:
+                    unsent.extend(wal.blocks.read(Index(self._recovered_to + 1)))
+                except (Corruption, DiskFailed) as error:
+                    damage = Damage.LOG if isinstance(error, Corruption) else None
+                    return [Halt(str(error), failed=True, fatal=True, damage=damage)]
+                self._recovered_to = unsent[-1].index
+            size += len(unsent[0].data)
+            if part and size > RECOVERED_BYTES_MAX:
+                break
+            part.append(unsent.popleft())
         recovered = raft_wal.LogRecovered(
-            mark=wal.mark, hard_state=wal.hard_state, entries=tuple(part), final=not self._unsent_entries
+            mark=wal.mark, hard_state=wal.hard_state, entries=tuple(part), final=not unsent
         )
         return [Send("raft", recovered)]

@@ -109,6 +109,10 @@ class Entry(NamedTuple):
         return LogPosition(self.term, self.index)
 
 
+def is_configuration(entry: Entry) -> bool:
+    return entry.kind == EntryKind.CONFIGURATION
+
+
 def with_time(
     data: bytes, unix_ms: int, *, is_doubtful: bool = False, has_jumped: bool = False, has_checksum: bool = False
 ) -> bytes:

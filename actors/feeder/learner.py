@@ -40,7 +40,7 @@ class Learner:
         self._wal = wal = Wal.open(disk, WalOwner(cluster, member, 1), SEGMENT_BYTES)
         if start > wal.mark.index:
             wal.set_mark(LogMark(Index(start), Term(0), b"", ""))
-        self._entries, wal.recovered = list(wal.recovered), ()
+        self._entries = list(wal.read_all())
         self._bytes = _bytes_of(self._entries)
         self._unwritten: list[Entry] = []
         self._released_bytes = 0

@@ -17,9 +17,11 @@ from actors.supervisor.data_dir import DataDirectory, read_store
 from config.backup import BackupConfig
 from config.cluster import StorageConfig
 from protocol.errors import NodeError, StartRefused
+from protocol.files import files_in
 from protocol.timeline import Origin, is_forked_from
 from protocol.types import ClusterId, MemberId
 from raft.configuration import Configuration
+from storage.wal.reader import WAL_DIR
 
 if TYPE_CHECKING:
     from backup.bucket import Bucket
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 ANSWER_TIMEOUT_S: Final = 5.0
 READ_TIMEOUT_S: Final = 120.0
 """For a bucket that has answered: its listing can have hundreds of pages."""
+TIMED_LOG_BYTES_MAX: Final = 512 << 20
+"""A larger log has spilled entries, and may not fit into the memory. Its times then count as unknown."""
 RETRY_S: Final = 2.0
 NOT_CHECKED: Final = "the backup cannot be listed, so it may have this cluster"
 FOUND_ANYWAY: Final = "make the backup reachable, or its folder; to found a cluster without it, leave the setting out"
@@ -115,6 +119,12 @@ def _open(config: BackupConfig) -> Bucket:
     return open_bucket(config.url, probes=config.restore_at_start, must_exist=True)
 
 
+def _log_bytes(path: Path) -> int:
+    with suppress(OSError):
+        return sum(each.stat().st_size for each in files_in(path / WAL_DIR, ".wal"))
+    return 0
+
+
 def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage: StorageConfig) -> str:
     """Return why a node's data is outdated; "" if the backup does not show that. Call it in a child process.
 
@@ -125,7 +135,8 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     from backup.catalog import ArchiveError
     from backup.succession import Directory, has_leader, successor_of
 
-    log = directory.read_log()
+    has_times = _log_bytes(directory.path) <= TIMED_LOG_BYTES_MAX
+    log = directory.read_log(has_times=has_times)
     if log is None or not _can_be_outdated(log.configuration, directory.member):
         return ""
     logged = log.configuration
@@ -133,7 +144,7 @@ def reason_not_to_serve(config: BackupConfig, directory: DataDirectory, storage:
     highest_ms = 0
     with suppress(NodeError):  # the start reports a damaged store
         applied, of_store = read_store(directory.path, storage)
-        highest_ms = max([of_store, *log.times_ms.values()]) if applied >= log.mark else 0
+        highest_ms = max([of_store, *log.times_ms.values()]) if has_times and applied >= log.mark else 0
     own = Directory(directory.member, logged.lineage, logged.generation, log.last, is_alone, log.times_ms, highest_ms)
     waits, limit_s = is_alone, None if is_alone else READ_TIMEOUT_S
     config = config if is_alone else config.model_copy(update={"identity_file": ""})  # or a wrong key skips the check

@@ -37,7 +37,7 @@ from actors.supervisor.presence import show_presence
 from actors.supervisor.repair import DATA, Repair, take_back_log, writers_of
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
-from protocol.entries import time_of
+from protocol.entries import is_configuration, time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.files import birth_ns, exists, files_in, has_file, is_dir, is_file, is_mount, is_symlink, sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
@@ -121,7 +121,7 @@ class MemberPath(StrEnum):
 
 
 class LogSummary(NamedTuple):
-    """A log's member, its latest configuration, its last index, the member's term, and the times of its entries."""
+    """A log's member, its latest configuration, its last index, the member's term, and its entries' times if asked."""
 
     member: int
     configuration: Configuration
@@ -586,10 +586,10 @@ class DataDirectory:
             self._unlock()  # or `close` would empty the lock file
             raise
 
-    def read_log(self, log: Path | None = None) -> LogSummary | None:
+    def read_log(self, log: Path | None = None, *, has_times: bool = False) -> LogSummary | None:
         """Return what its own or another log says; None if that is damaged. Raises `UnsupportedVersion`."""
-        log = log or self.path / WAL_DIR
-        reader, segments = LogReader(), files_in(log, ".wal")
+        segments = files_in(log or self.path / WAL_DIR, ".wal")
+        reader = LogReader(keeps=None if has_times else is_configuration)
         with suppress(OSError, Corruption):
             for segment in segments:
                 reader.take(segment.name, segment.read_bytes(), last=segment == segments[-1])

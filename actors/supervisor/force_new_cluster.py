@@ -124,17 +124,18 @@ def _opened(
         with closing(Wal.open(PosixDisk(directory.path), owner, config.wal_segment_bytes)) as wal:
             highest_ms = _check_store(directory.path, wal, config)
             first = founding_configuration(directory.founding.initial_members)
-            _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
+            _, latest = LoggedConfigurations(first, wal.mark, wal.read_all()).entries[-1]
             record = (first.members | latest.members)[directory.member]  # `first` if it was removed
             yield wal, latest, record, highest_ms
 
 
 def _branch(wal: Wal, alone: Configuration, origin: Origin, highest_ms: int, backup: int = 0) -> Configuration:
     """Begin a timeline with the one member of `alone`, and return the configuration that is logged."""
-    last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
+    entries = wal.read_all()
+    last = entries[-1].position if entries else LogPosition(wal.mark.term, wal.mark.index)
     commit = Index(max(wal.hard_state.commit, wal.mark.index))
-    committed = [each for each in wal.recovered if each.index <= commit]
-    times = Times(last_time(wal.recovered), highest_ms, last_time(committed))
+    committed = [each for each in entries if each.index <= commit]
+    times = Times(last_time(entries), highest_ms, last_time(committed))
     alone = alone.branched(origin, last, commit, secrets.randbits(64), time.time_ns() // 1_000_000, times)
     if backup:
         alone = replace(alone, timelines=(*alone.lineage[:-1], alone.lineage[-1]._replace(parents_backup=backup)))
@@ -194,4 +195,4 @@ def _check_store(path: Path, wal: Wal, config: StorageConfig) -> int:
             f"{wal.mark.index} to {wal.last_index}. Nothing was changed; force the new cluster on another member, or "
             "restore a backup if there is none"
         )
-    return highest_time(highest_ms, wal.recovered)
+    return highest_time(highest_ms, wal.read_all())

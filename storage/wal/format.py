@@ -147,21 +147,24 @@ def pack_frame(frame: Frame, chain: int, head_crc: int, offset: int) -> tuple[by
     return b"".join((_FRAME.pack(length, chain, crc, check), payload, bytes(-length % 8))), crc
 
 
-def frame_head(data: bytes, offset: int, head_crc: int) -> tuple[int, int, int] | None:
+def frame_head(data: bytes, offset: int, head_crc: int, base: int = 0) -> tuple[int, int, int] | None:
     """Return length, chain and CRC of the frame that starts at `offset`, or None if none starts there."""
     if offset + FRAME_HEAD_BYTES > len(data):
         return None
     length, chain, crc, check = _FRAME.unpack_from(data, offset)
     if length == 0 or length > FRAME_BYTES_MAX:
         return None
-    if _crc_onwards(head_crc, _CHECKED.pack(offset, length, chain, crc)) != check:
+    if _crc_onwards(head_crc, _CHECKED.pack(base + offset, length, chain, crc)) != check:
         return None
     return length, chain, crc
 
 
-def read_frame(data: bytes, offset: int, head_crc: int) -> RawFrame | None:
-    """Return the valid frame at `offset`, or None. The caller checks whether it continues the chain."""
-    found = frame_head(data, offset, head_crc)
+def read_frame(data: bytes, offset: int, head_crc: int, base: int = 0) -> RawFrame | None:
+    """Return the valid frame at `offset`, or None. The caller checks whether it continues the chain.
+
+    `base` is the offset of `data` in its segment.
+    """
+    found = frame_head(data, offset, head_crc, base)
     if found is None:
         return None
     length, chain, crc = found

@@ -10,7 +10,7 @@ cover all entries before the oldest segment; otherwise, a segment is missing. `s
 last frame from a damaged or lost one.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -42,15 +42,19 @@ EMPTY_MARK: Final = LogMark(LOG_START.index, LOG_START.term, b"", "")
 class Replay:
     """The state of the log after the frames read so far."""
 
-    def __init__(self) -> None:
+    def __init__(self, keeps: Callable[[Entry], bool] | None = None) -> None:
+        """With `keeps`, only the entries that it chooses stay in memory: a log can be as large as its disk."""
         self.hard_state = EMPTY_STATE
         self.mark = EMPTY_MARK
         self.entries: list[Entry] = []
         self.restarted = False
+        self._keeps = keeps
+        self._first = self._last = Index(0)
+        """The indexes of the entries since the last gap; 0: there are none."""
 
     @property
     def last_index(self) -> Index:
-        return max(self.entries[-1].index, self.mark.index) if self.entries else self.mark.index
+        return max(self._last, self.mark.index)
 
     def take(self, frame: Frame) -> None:
         if frame.hard_state is not None:
@@ -58,16 +62,17 @@ class Replay:
         if frame.mark is not None:
             self.mark = frame.mark
         if frame.restart:
-            self.entries = []
+            self.entries, self._first, self._last = [], Index(0), Index(0)
             self.restarted = True
         for entry in frame.entries:
-            if self.entries and entry.index <= self.entries[-1].index:
-                # These entries replace conflicting ones (Raft paper, section 5.3).
-                del self.entries[max(entry.index - self.entries[0].index, 0) :]
-            if self.entries and entry.index != self.entries[-1].index + 1:
+            if not 0 < self._first <= entry.index <= self._last + 1:
                 # Deleted segments leave a gap; `missing` checks that the mark covers it.
-                self.entries = []
-            self.entries.append(entry)
+                self.entries, self._first = [], entry.index
+            while self.entries and self.entries[-1].index >= entry.index:
+                self.entries.pop()  # a conflicting entry is replaced (Raft paper, section 5.3)
+            self._last = entry.index
+            if self._keeps is None or self._keeps(entry):
+                self.entries.append(entry)
 
     def behind_mark(self) -> tuple[Entry, ...]:
         """Return the entries after the mark."""
@@ -75,8 +80,8 @@ class Replay:
 
     def missing(self) -> str:
         """Return a text about missing entries between the mark and the first entry, or ""."""
-        if self.entries and self.entries[0].index > self.mark.index + 1:
-            gap = f"{self.mark.index + 1}..{self.entries[0].index - 1}"
+        if self._first > self.mark.index + 1:
+            gap = f"{self.mark.index + 1}..{self._first - 1}"
             return f"entries {gap} are missing after the mark at {self.mark.index}"
         return ""
 
@@ -200,9 +205,9 @@ def _valid_frames(data: bytes) -> Iterator[RawFrame]:
 class LogReader:
     """Reads the segments of a log, oldest first, and collects its state and problems."""
 
-    def __init__(self, on_progress: ProgressCallback = no_report) -> None:
+    def __init__(self, on_progress: ProgressCallback = no_report, keeps: Callable[[Entry], bool] | None = None) -> None:
         self._on_progress = on_progress
-        self.replay = Replay()
+        self.replay = Replay(keeps)
         self.segments: list[SegmentScan] = []
         self.last_indexes: list[Index] = []
         """For each segment the largest index of its valid entries."""

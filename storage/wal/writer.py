@@ -26,6 +26,7 @@ from protocol.types import NO_MEMBER, Index
 from storage.engine.disk import Disk, DiskFile, read_file
 from storage.engine.engine import ProgressCallback, no_report
 from storage.snapshot_dirs import STORE_DIR
+from storage.wal.blocks import Blocks
 from storage.wal.end import END_BYTES, END_FILE, pack_end, unpack_end
 from storage.wal.format import HEAD_BYTES, SEAL, Frame, SegmentHead, pack_frame, pack_head, segment_name
 from storage.wal.reader import EMPTY_MARK, EMPTY_STATE, WAL_DIR, LogReader, SegmentScan
@@ -34,6 +35,8 @@ PARTIAL_DIR: Final = "wal.partial"
 """Directory where the first segment is made; renamed to `wal/` when it is durable."""
 ZEROS_AHEAD_BYTES: Final = 256 * 1024
 SCRUB_SLICE_BYTES: Final = 256 * 1024
+DROPPED_BYTES_MAX: Final = 256 << 20
+"""Segments that are deleted at once. Writes wait meanwhile, and a cut can free gigabytes."""
 _ZEROS: Final = bytes(ZEROS_AHEAD_BYTES)
 _SEAL_BYTES: Final = len(pack_frame(SEAL, 0, 0, 0)[0])
 
@@ -79,7 +82,7 @@ class Wal:
         self.hard_state = EMPTY_STATE
         self.mark = EMPTY_MARK
         self.last_index = Index(0)
-        self.recovered: tuple[Entry, ...] = ()
+        self.blocks = Blocks(disk)
         self.torn_bytes = 0
         self.torn_at = ""
 
@@ -109,6 +112,17 @@ class Wal:
         wal._note_end()
         return wal
 
+    def read_all(self) -> tuple[Entry, ...]:
+        """Return all entries after the mark. Raises as `Blocks.read`."""
+        entries: list[Entry] = []
+        while self.mark.index + len(entries) < self.last_index:
+            entries += self.blocks.read(Index(self.mark.index + len(entries) + 1))
+        return tuple(entries)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(segment.size for segment in self._segments)
+
     # --- writing -----------------------------------------------------------------------------------
 
     def append(self, hard_state: HardState | None, entries: tuple[Entry, ...]) -> int:
@@ -119,24 +133,28 @@ class Wal:
             assert hard_state.term > term or voted_for in (NO_MEMBER, hard_state.voted_for), "one vote a term"
         # The last entry need not be the highest: `entries` can combine several writes of raft, and a conflict makes a
         # later one start at a lower index.
-        last, highest = self.last_index, Index(0)
+        last, lowest, highest = self.last_index, Index(self.last_index + 1), Index(0)
         for entry in entries:
             # The next start would take a gap for deleted segments, and drop an entry that the mark covers.
             assert entry.index <= last + 1, f"a gap between {last} and {entry.index}"
             assert entry.index > self.mark.index, f"entry {entry.index} is not after the mark at {self.mark.index}"
             last = entry.index
             highest = max(highest, last)
+            if last < lowest:
+                lowest = last
         # Update the state after the write, because a new segment begins with the state that is already durable.
         size = self._write(Frame(False, hard_state, None, entries))
         if hard_state is not None:
             self.hard_state = hard_state
         current = self._segments[-1]
         current.last_index = max(current.last_index, highest)
+        if entries:
+            self.blocks.add(lowest, current.path, self._head_crc, self._offset - size, self._offset)
         self.last_index = last
         return size
 
     def set_mark(self, mark: LogMark) -> int:
-        """Make `mark` durable, then delete segments before it. Return the written bytes.
+        """Make `mark` durable, then `drop_segments`. Return the written bytes.
 
         With `mark.stage` the log restarts empty after the mark.
         """
@@ -145,11 +163,12 @@ class Wal:
         size = self._write(Frame(restart, self.hard_state, mark, ()))
         self.mark = mark
         if restart:
+            self.blocks.clear()
             for segment in self._segments:
                 segment.last_index = Index(0)
             self.last_index = mark.index
         self.last_index = max(self.last_index, mark.index)
-        self._drop_segments()
+        self.drop_segments()
         return size
 
     def scrub_slices(self) -> Generator[None, None, Segment | None]:
@@ -194,7 +213,7 @@ class Wal:
                 return None
             self._note_end()
         last = max(each.last_index for each in self._segments if each.segment_number <= segment.segment_number)
-        self._drop_segments()
+        self.drop_segments()
         return last
 
     def close(self) -> None:
@@ -274,12 +293,19 @@ class Wal:
         crc = google_crc32c.value(head + first)
         self._segments.append(Segment(segment_number, f"{WAL_DIR}/{name}", Index(0), self._offset, crc))
 
-    def _drop_segments(self) -> None:
-        while len(self._segments) > 1 and self._segments[0].last_index <= self.mark.index:
+    @property
+    def has_obsolete_segment(self) -> bool:
+        return len(self._segments) > 1 and self._segments[0].last_index <= self.mark.index
+
+    def drop_segments(self) -> None:
+        """Delete segments before the mark, up to `DROPPED_BYTES_MAX`."""
+        dropped_bytes = 0
+        while self.has_obsolete_segment and dropped_bytes < DROPPED_BYTES_MAX:
             self._check_place()
             if self._disk.exists(self._segments[0].path):  # a cleaner of old files does the same on every member
                 self._disk.remove(self._segments[0].path)
-            del self._segments[0]
+            self.blocks.forget(self._segments[0].path)
+            dropped_bytes += self._segments.pop(0).size
             # Sync after each removal, so that a power failure cannot leave a gap between the files.
             self._disk.sync_dir(WAL_DIR)
 
@@ -293,7 +319,7 @@ class Wal:
         self._disk.sync_dir("")
 
     def _recover(self) -> None:
-        reader = LogReader(self._on_progress)
+        reader = LogReader(self._on_progress, keeps=lambda _entry: False)
         names = [name for name in self._disk.list(WAL_DIR) if name.endswith(".wal")]
         if not names:
             raise Corruption(f"{WAL_DIR}/ is empty, so this member has lost its votes and entries")
@@ -304,6 +330,7 @@ class Wal:
             if scan is not None and scan.head is not None:
                 self._check_owner(scan.path, scan.head)
                 crcs[name] = google_crc32c.value(content[: scan.end])
+                self._add_blocks(scan)
             self._raise_first_problem(reader)
         reader.finish()
         self._raise_first_problem(reader)
@@ -314,11 +341,18 @@ class Wal:
         self.hard_state = reader.replay.hard_state
         self.mark = reader.replay.mark
         self.last_index = reader.replay.last_index
-        self.recovered = reader.replay.behind_mark()
         for scan, last_index in zip(reader.segments, reader.last_indexes, strict=True):
             assert scan.head is not None, "only segments with a head are kept"
             self._segments.append(Segment(scan.head.segment_number, scan.path, last_index, scan.end, crcs[scan.name]))
         self._repair(reader)
+
+    def _add_blocks(self, scan: SegmentScan) -> None:
+        for at, (offset, frame) in enumerate(scan.frames, 1):
+            if frame.restart:
+                self.blocks.clear()
+            if frame.entries:
+                end = scan.frames[at][0] if at < len(scan.frames) else scan.end
+                self.blocks.add(min(entry.index for entry in frame.entries), scan.path, scan.head_crc, offset, end)
 
     def _check_end(self, newest: SegmentScan, note: bytes) -> None:
         """Raise `Corruption` if the log has lost its end, or may have. An operator who accepts it removes the note."""

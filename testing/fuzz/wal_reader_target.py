@@ -62,15 +62,15 @@ def _check_log(files: dict[str, bytes]) -> None:
         expect(WAL_DIR in str(refused), f"the error does not name the file: {refused}")
         return
     expect(not reader.problems, f"the log opens, but the inspector reports {reader.problems[:1]}")
-    indexes = [entry.index for entry in wal.recovered]
+    indexes = [entry.index for entry in wal.read_all()]
     expect(indexes == list(range(indexes[0], indexes[0] + len(indexes)) if indexes else ()), "a gap in the log")
     expect(not indexes or indexes[0] == wal.mark.index + 1, "the log does not begin directly after its mark")
-    first = (wal.hard_state, wal.mark, wal.recovered)
+    first = (wal.hard_state, wal.mark, wal.read_all())
     wal.append(None, (Entry(Term(9), Index(wal.last_index + 1), 1, b"next"),))
     disk.crash()
     again = Wal.open(disk, OWNER, SEGMENT_BYTES)
     expect((again.hard_state, again.mark) == first[:2], "a different state after the next write")
-    expect(again.recovered[:-1] == first[2], "a different log after the next write")
+    expect(again.read_all()[:-1] == first[2], "a different log after the next write")
 
 
 def _damage(fuzzed_data: FuzzedData) -> None:

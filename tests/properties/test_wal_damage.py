@@ -77,7 +77,7 @@ def test_changed_bytes_are_reported_or_affect_only_the_last_frame(count: int, da
         message = str(error)
         assert message.startswith(f"{path}: offset "), f"{path} was damaged at {offset}, not: {message}"
         return
-    found = wal.recovered
+    found = wal.read_all()
     assert found == tuple(entry(index) for index in range(1, len(found) + 1))
     if len(found) < count:
         assert path == newest, "damage in an older segment has removed an entry"
@@ -104,12 +104,12 @@ def test_torn_last_frame_removes_only_its_own_entry(count: int, seed: int, noise
     files[path] = bytes(torn)
     disk = disk_with(files)
     wal = Wal.open(disk, OWNER, SEGMENT_BYTES)
-    assert len(wal.recovered) in (count - 1, count)
-    assert wal.recovered == tuple(entry(index) for index in range(1, len(wal.recovered) + 1))
-    following = len(wal.recovered) + 1
+    assert len(wal.read_all()) in (count - 1, count)
+    assert wal.read_all() == tuple(entry(index) for index in range(1, len(wal.read_all()) + 1))
+    following = len(wal.read_all()) + 1
     wal.append(None, (entry(following),))
     disk.crash()
-    again = Wal.open(disk, OWNER, SEGMENT_BYTES).recovered
+    again = Wal.open(disk, OWNER, SEGMENT_BYTES).read_all()
     assert again == tuple(entry(index) for index in range(1, following + 1))
 
 
@@ -125,8 +125,8 @@ def test_removed_frame_does_not_reappear(count: int) -> None:
     file.write_at(begin, torn_frame[:20] + bytes(8) + torn_frame[28:] + torn_frame)
     file.sync()
     wal = Wal.open(disk, OWNER, SEGMENT_BYTES)
-    assert len(wal.recovered) == count - 1
+    assert len(wal.read_all()) == count - 1
     for index in range(count, count + 8):
         wal.append(None, (Entry(Term(2), Index(index), 1, b""),))
-    terms = [one.term for one in Wal.open(disk, OWNER, SEGMENT_BYTES).recovered]
+    terms = [one.term for one in Wal.open(disk, OWNER, SEGMENT_BYTES).read_all()]
     assert terms == [1] * (count - 1) + [2] * 8

@@ -33,7 +33,7 @@ Write = Callable[[Wal], object]
 
 def image_of(wal: Wal) -> Image:
     """Return the contents of a log that was just opened."""
-    return Image(wal.hard_state, wal.mark, wal.recovered)
+    return Image(wal.hard_state, wal.mark, wal.read_all())
 
 
 def script(rng: random.Random, writes: int) -> tuple[list[Write], list[Image]]:

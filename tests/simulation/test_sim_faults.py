@@ -155,7 +155,7 @@ def test_flipped_log_bit_is_detected() -> None:
         with pytest.raises(Corruption, match=r"wal/.*\.wal"):
             Wal.open(disk, OWNER, 4096)
         bit_rot.undo()
-        assert len(Wal.open(disk, OWNER, 4096).recovered) == 11
+        assert len(Wal.open(disk, OWNER, 4096).read_all()) == 11
 
 
 def test_nodes_detect_flipped_bits() -> None:

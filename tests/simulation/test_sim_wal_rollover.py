@@ -35,7 +35,7 @@ def test_hard_state_is_recovered_only_with_its_entries() -> None:
         except PowerCut:
             disk.crash()
         recovered = Wal.open(disk, OWNER, SEGMENT_BYTES)
-        outcome = (recovered.hard_state, len(recovered.recovered))
+        outcome = (recovered.hard_state, len(recovered.read_all()))
         assert outcome in [(_state(1, 0), 1), (_state(2, 1), 2)], f"cut after {operations} operations: {outcome}"
         outcomes.add(outcome)
     assert len(outcomes) == 2, "the power was cut only before or only after the write"
@@ -56,7 +56,7 @@ def test_snapshot_mark_is_recovered_only_with_log_restart() -> None:
         except PowerCut:
             disk.crash()
         recovered = Wal.open(disk, OWNER, SEGMENT_BYTES)
-        outcome = (recovered.mark.index, len(recovered.recovered))
+        outcome = (recovered.mark.index, len(recovered.read_all()))
         assert outcome in [(0, 12), (9, 0)], f"cut after {operations} operations: {outcome}"
         outcomes.add(outcome)
     assert len(outcomes) == 2, "the power was cut only before or only after the write"

@@ -257,7 +257,7 @@ class DamageInjector:
         except Corruption, StartRefused:
             return
         found = LogImage(
-            wal.mark.index, wal.last_index, {each.index: each.term for each in wal.recovered}, wal.hard_state
+            wal.mark.index, wal.last_index, {each.index: each.term for each in wal.read_all()}, wal.hard_state
         )
         if not any(same(found, candidate) for candidate in world.logs.logs[node.name].possible()):
             world.counts["damage_looks_like_rollback"] += 1

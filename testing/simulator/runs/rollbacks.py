@@ -104,7 +104,7 @@ def _committed_keys(site: Site) -> set[bytes]:
     data = [directory.files.get(f"{STORE_DIR}/{IMAGE}") or b""]
     if WAL_DIR in directory.files:
         with directory.open_log(directory.disk()) as wal:
-            data += [entry.data for entry in wal.recovered if entry.index <= wal.hard_state.commit]
+            data += [entry.data for entry in wal.read_all() if entry.index <= wal.hard_state.commit]
     return set(KEY.findall(b"".join(data)))
 
 

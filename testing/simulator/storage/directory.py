@@ -46,20 +46,20 @@ class Directory:
         with self.open_log(self.disk()) as wal:
             stores = [STORE_DIR, *([stage_path(wal.mark.stage)] if wal.mark.stage else [])]
             images = [self.files.get(f"{store}/{IMAGE}") or b"" for store in stores]
-            return b"".join([*images, *(entry.data for entry in wal.recovered)])
+            return b"".join([*images, *(entry.data for entry in wal.read_all())])
 
     def forced(self, bits: int, unix_ms: int, fork_urls: tuple[str, ...] = (), *, in_place: bool = False) -> Directory:
         """Return the directory after `--force-new-cluster`, or after `actd fork` at these peer URLs."""
         disk = self.disk()
         with self.open_log(disk) as wal:
             first = founding_configuration(self.initial_members)
-            _, latest = LoggedConfigurations(first, wal.mark, wal.recovered).entries[-1]
+            _, latest = LoggedConfigurations(first, wal.mark, wal.read_all()).entries[-1]
             record = (first.members | latest.members)[self.member]
             alone = latest.alone(self.member, record._replace(peer_urls=fork_urls or record.peer_urls))
             alone = replace(alone, returning={}) if fork_urls else alone
-            last = wal.recovered[-1].position if wal.recovered else LogPosition(wal.mark.term, wal.mark.index)
+            last = wal.read_all()[-1].position if wal.read_all() else LogPosition(wal.mark.term, wal.mark.index)
             commit, origin = max(wal.hard_state.commit, wal.mark.index), Origin.FORK if fork_urls else Origin.FORCE
-            times = Times(commit_ms=last_time([each for each in wal.recovered if each.index <= commit]))
+            times = Times(commit_ms=last_time([each for each in wal.read_all() if each.index <= commit]))
             configuration = alone.branched(origin, last, commit, bits, unix_ms, times)
             term = Term(wal.hard_state.term + 1)
             entry = Entry(term, Index(last.index + 1), EntryKind.CONFIGURATION, configuration.encode())

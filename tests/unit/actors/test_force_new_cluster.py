@@ -43,7 +43,7 @@ def test_only_this_member_is_left_in_log(tmp_path: Path) -> None:
     wal = Wal.open(PosixDisk(tmp_path), owner, 1 << 16)
     wal.close()
     assert wal.hard_state == HardState(Term(6), directory.member, Index(2))
-    first, last = wal.recovered
+    first, last = wal.read_all()
     assert first == uncommitted
     assert (last.term, last.index, last.kind) == (6, 2, EntryKind.CONFIGURATION)
     alone = Configuration.decode(last.data)
@@ -66,7 +66,7 @@ def test_hold_is_kept_and_a_newer_log_is_refused(tmp_path: Path) -> None:
             wal.append(HardState(Term(1), NO_MEMBER, Index(1)), (entry,))
         force_new_cluster(path, config, "n1", config.founding())
         with closing(Wal.open(PosixDisk(path), owner, 1 << 16)) as wal:
-            return Configuration.decode(wal.recovered[1].data)
+            return Configuration.decode(wal.read_all()[1].data)
 
     assert last_entry_after_force(tmp_path / "held", replace(first, is_held=True)).is_held
     with pytest.raises(UnsupportedVersion):

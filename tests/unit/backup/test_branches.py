@@ -5,6 +5,7 @@ import threading
 from collections.abc import Collection
 from contextlib import nullcontext, suppress
 from functools import partial
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -320,7 +321,7 @@ def test_only_a_leader_of_its_own_lets_a_member_start_beside_another_generation(
 
     logged = mock.Mock(lineage=production.lineage, generation=GENERATION.began_ms, members=[1])
     logged.all_voters.return_value = (1,) if is_only_voter else (1, 2)
-    directory = mock.Mock(member=1)
+    directory = mock.Mock(member=1, path=Path("missing"))
     directory.read_log.return_value = mock.Mock(
         configuration=logged, last=production.store.applied, times_ms={}, mark=1
     )

@@ -11,6 +11,7 @@ from protocol.entries import Entry, HardState, LogMark
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.types import Index, MemberId, Term
 from storage.engine.disk import PosixDisk
+from storage.wal import blocks, writer
 from storage.wal.end import END_FILE
 from storage.wal.format import begins_segment
 from storage.wal.reader import salvage, scan_segment
@@ -45,7 +46,7 @@ def reopen(disk: SimDisk, owner: WalOwner = OWNER) -> Wal:
 
 def test_new_log_is_empty() -> None:
     wal = reopen(fresh())
-    assert wal.recovered == ()
+    assert wal.read_all() == ()
     assert wal.mark.index == 0
     assert wal.hard_state == state(0)
 
@@ -58,9 +59,50 @@ def test_entries_and_hard_state_are_recovered_from_many_segments() -> None:
             wal.append(state(index, 5, index - 1), (entry(index),))
         wal.close()
     wal = reopen(disk)
-    assert [found.index for found in wal.recovered] == list(range(1, 201))
+    assert [found.index for found in wal.read_all()] == list(range(1, 201))
     assert wal.hard_state == state(200, 5, 199)
     assert len(disk.list("wal")) > 3
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_entries_are_read_back_from_any_index_after_conflicts_cuts_and_restarts(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocks, "BLOCK_BYTES", 1000)
+    rng, disk = random.Random(seed), fresh()
+    wal, expected = reopen(disk), list[Entry]()
+    for term in range(1, 150):
+        written: list[Entry] = []
+        for _ in range(rng.choice((0, 1, 1, 2))):  # a frame can combine writes
+            del expected[max(0, len(expected) - rng.choice((0, 0, 0, 0, 0, 0, 1, 12))) :]
+            new = [entry(wal.mark.index + len(expected) + 1 + at, term) for at in range(rng.randint(1, 5))]
+            written += new
+            expected += new
+        wal.append(state(term), tuple(written))
+        if expected and rng.random() < 0.05:
+            cut, stage = rng.randrange(len(expected)), rng.choice(("", "", "stage"))
+            wal.set_mark(mark(expected[cut].index, term, stage))
+            expected = [] if stage else expected[cut + 1 :]
+        wal = reopen(disk) if rng.random() < 0.1 else wal
+        assert wal.read_all() == tuple(expected)
+        if expected:
+            at = rng.randrange(len(expected))
+            found = wal.blocks.read(expected[at].index)
+            assert [] != found == expected[at : at + len(found)]
+
+
+def test_cut_deletes_a_long_log_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "DROPPED_BYTES_MAX", 1)
+    disk = fresh()
+    wal = reopen(disk)
+    for index in range(1, 100):
+        wal.append(None, (entry(index),))
+    count = len(disk.list("wal"))
+    wal.set_mark(mark(99))
+    assert (len(disk.list("wal")), wal.has_obsolete_segment) == (count - 1, True)
+    for _ in range(count - 2):
+        wal.drop_segments()
+    assert (len(disk.list("wal")), wal.has_obsolete_segment) == (1, False)
 
 
 def test_appended_entries_replace_conflicting_ones() -> None:
@@ -69,7 +111,7 @@ def test_appended_entries_replace_conflicting_ones() -> None:
     wal = reopen(disk)
     wal.append(None, tuple(entry(index) for index in range(1, 6)))
     wal.append(None, (entry(3, term=2),))
-    found = reopen(disk).recovered
+    found = reopen(disk).read_all()
     assert [(one.term, one.index) for one in found] == [(1, 1), (1, 2), (2, 3)]
 
 
@@ -83,7 +125,7 @@ def test_mark_deletes_older_segments_and_keeps_later_entries() -> None:
     wal.set_mark(mark(100))
     assert len(disk.list("wal")) < before
     again = reopen(disk)
-    assert [found.index for found in again.recovered] == list(range(101, 121))
+    assert [found.index for found in again.read_all()] == list(range(101, 121))
     assert again.mark == mark(100)
     assert again.hard_state == state(3, 9)
 
@@ -98,10 +140,10 @@ def test_mark_with_stage_empties_the_log(index: int) -> None:
     wal.set_mark(mark(index, 4, "stage-1"))
     assert len(disk.list("wal")) == 1
     wal = reopen(disk)
-    assert (wal.recovered, wal.last_index) == ((), index)
+    assert (wal.read_all(), wal.last_index) == ((), index)
     wal.append(None, (entry(index + 1, 4),))
     again = reopen(disk)
-    assert (again.mark, again.recovered) == (mark(index, 4, "stage-1"), (entry(index + 1, 4),))
+    assert (again.mark, again.read_all()) == (mark(index, 4, "stage-1"), (entry(index + 1, 4),))
 
 
 def test_torn_last_frame_is_erased() -> None:
@@ -120,7 +162,7 @@ def test_torn_last_frame_is_erased() -> None:
     assert wal.torn_at.startswith(f"{last(disk)}: offset ")
     assert content(disk, last(disk)) == before
     wal.append(None, (entry(2),))
-    assert [found.index for found in reopen(disk).recovered] == [1, 2]
+    assert [found.index for found in reopen(disk).read_all()] == [1, 2]
 
 
 @pytest.mark.parametrize("lost_bytes", [1, 300, 1500])
@@ -133,7 +175,7 @@ def test_log_that_has_lost_its_synced_end_is_refused_until_the_note_is_removed(l
     with pytest.raises(Corruption, match="the log ends here, but"):
         reopen(disk)
     disk.remove(END_FILE)
-    assert len(reopen(disk).recovered) < 4
+    assert len(reopen(disk).read_all()) < 4
 
 
 def test_last_frame_that_no_torn_write_explains_is_damage_also_if_a_power_cut_took_the_note() -> None:
@@ -146,7 +188,7 @@ def test_last_frame_that_no_torn_write_explains_is_damage_also_if_a_power_cut_to
     with pytest.raises(Corruption, match="the last frame is complete, but damaged"):
         reopen(disk)
     replace(disk, last(disk), whole[:512] + bytes(512) + whole[1024:])
-    assert reopen(disk).recovered == ()
+    assert reopen(disk).read_all() == ()
 
 
 def test_file_that_was_cut_is_damage_also_if_a_power_cut_left_an_old_note() -> None:
@@ -338,10 +380,10 @@ def test_log_cut_to_newest_segment_opens() -> None:
     wal.set_mark(mark(159))
     assert len(disk.list("wal")) == 1
     again = reopen(disk)
-    assert again.recovered == ()
+    assert again.read_all() == ()
     assert (again.mark, again.hard_state, again.last_index) == (mark(159), state(159, 1, 158), 159)
     again.append(None, (entry(160),))
-    assert [one.index for one in reopen(disk).recovered] == [160]
+    assert [one.index for one in reopen(disk).read_all()] == [160]
 
 
 def test_renamed_segment_is_refused() -> None:
@@ -403,7 +445,7 @@ def test_frames_in_client_data_are_ignored() -> None:
     disk.remove(END_FILE)
     wal = Wal.open(disk, OWNER, 1 << 16)
     assert wal.torn_bytes > 8 * len(copied)
-    assert [one.index for one in wal.recovered] == [1, 2]
+    assert [one.index for one in wal.read_all()] == [1, 2]
 
 
 def test_append_after_gap_fails() -> None:
@@ -419,7 +461,7 @@ def test_frame_larger_than_segment_is_recovered() -> None:
     large = b"z" * 3 * SEGMENT_BYTES
     for index in range(1, 5):
         wal.append(None, (entry(index, data=large if index % 2 else b"small"),))
-    assert [len(one.data) for one in reopen(disk).recovered] == [len(large), 5, len(large), 5]
+    assert [len(one.data) for one in reopen(disk).read_all()] == [len(large), 5, len(large), 5]
 
 
 def test_log_of_another_owner_is_refused() -> None:
