@@ -15,6 +15,7 @@ from actors.raft.fence import Fence
 from actors.raft.handover import settings_of
 from actors.runtime.process import CHECKPOINT_CACHE_BYTES, LOCKED_DIR, ProcessContext, Role, run_actor_loop
 from storage.volumes import Volumes, full_reserve_bytes
+from storage.wal.reader import WAL_DIR
 
 
 def run_raft(context: ProcessContext) -> int:
@@ -46,6 +47,7 @@ def run_wal(context: ProcessContext) -> int:
         lambda seconds: actor.metrics.observe(WRITE_SECONDS, seconds),
     )
     actor = WalActor(disk, context.config.storage, context.identity, context.supervisor_link.progress.step)
+    actor.spare_bytes = partial(Volumes(disk.root, context.config.storage).spare_bytes, at=disk.root / WAL_DIR)
     return run_actor_loop(context, actor, connects_to_peers=True, listens_to_peers=False)
 
 

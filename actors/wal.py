@@ -1,13 +1,16 @@
 """The WAL actor: writes all `PersistEntries` of a turn as one frame with one sync.
 
-It also scrubs the log, and sends the peer messages that must wait for the sync.
+It also scrubs the log, reads spilled entries back, and sends the peer messages that must wait for the sync.
 
 Invariants: the writes up to a ticket are on disk before the messages of that ticket leave; tickets are acknowledged in
 order, each within its `answer_within_ms`.
 """
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Generator
+from contextlib import closing, suppress
+from itertools import accumulate
 
 from actors.runtime.actor import ActorMetrics, Source, earlier
 from actors.runtime.dispatch import Handlers
@@ -22,10 +25,11 @@ from protocol.node import NodeIdentity
 from protocol.types import Index, Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import ProgressCallback, no_report
+from storage.snapshot_dirs import PARTIAL_SUFFIX, STAGE_DIR
 from storage.wal.writer import Segment, Wal, WalOwner
 
 RECOVERED_BYTES_MAX = 4 * 1024 * 1024
-"""Bytes of entries in one `LogRecovered`."""
+"""Bytes of entries in one `LogRecovered` or `BacklogRead`, unless one entry is larger."""
 DROP_PERIOD_MS = 100
 FIRST_SCRUB_MS = 600_000
 """A start reads the log too, but maybe from the page cache."""
@@ -54,6 +58,8 @@ class WalActor:
         self._scrub: Generator[None, None, Segment | None] | None = None
         self.durable_ticket = 0
         """The last ticket whose write is on disk, even if raft has no acknowledgement yet."""
+        self.spare_bytes: Callable[[int], int] = lambda for_store: disk.free_bytes() - for_store
+        """Returns the room for the log, if so many more bytes are written beside the store; set by the process."""
         self._disk = disk
         self._config = config
         self._on_progress = on_progress
@@ -70,6 +76,8 @@ class WalActor:
         self._handlers.add(raft_wal.PersistEntries, self._on_persist)
         self._handlers.add(raft_wal.CutLog, self._on_cut)
         self._handlers.add(raft_wal.RecoverLog, lambda _message, _now: self._send_recovered())
+        self._handlers.add(raft_wal.ReadBacklog, self._on_read)
+        self._handlers.add(raft_wal.MeasureLog, self._on_measure)
         self._handlers.add(raft_wal.PeersChanged, lambda message, _now: [UpdatePeers(dict(message.peers))])
         self._handlers.add(raft_wal.TimelineChanged, lambda message, _now: [UpdateTimeline(message.timeline)])
         self._handlers.add(raft_wal.PeerReached, lambda message, _now: [DialPeer(message.member)])
@@ -124,6 +132,35 @@ class WalActor:
         return self._halt_on_disk_failure(
             lambda: [*self._write_pending(now), *self._answer(), *self._cut(message, now)]
         )
+
+    def _on_read(self, message: raft_wal.ReadBacklog, _now: Millis) -> list[Effect]:
+        assert self._wal is not None, "the log is open"
+        reader, after = message.reader, message.after
+        try:
+            entries = self._wal.blocks.read(Index(after + 1))[: message.last - after]
+        except (Corruption, DiskFailed) as error:
+            return [Send("raft", raft_wal.BacklogRead(reader=reader, after=after, failure=str(error)))]
+        fitting = bisect_right(list(accumulate([len(entry.data) for entry in entries])), RECOVERED_BYTES_MAX)
+        part = tuple(entries[: max(fitting, 1)])
+        return [Send("raft", raft_wal.BacklogRead.make(reader=reader, after=after, entries=part, failure=""))]
+
+    def _on_measure(self, message: raft_wal.MeasureLog, _now: Millis) -> list[Effect]:
+        assert self._wal is not None, "the log is open"
+        spare_bytes = 0
+        with suppress(DiskFailed):
+            spare_bytes = self.spare_bytes(message.copy_bytes and max(message.copy_bytes - self._received_bytes(), 0))
+        return [Send("raft", raft_wal.LogMeasured(size_bytes=self._wal.size_bytes, spare_bytes=spare_bytes))]
+
+    def _received_bytes(self) -> int:
+        size = 0
+        with suppress(DiskFailed):  # the receiver renames its directory at the end
+            for stage in [
+                f"{STAGE_DIR}/{name}" for name in self._disk.list(STAGE_DIR) if name.endswith(PARTIAL_SUFFIX)
+            ]:
+                for name in self._disk.list(stage):
+                    with closing(self._disk.open(f"{stage}/{name}")) as file:
+                        size += file.size()
+        return size
 
     def _on_stop(self, _message: lifecycle.StopActor, now: Millis) -> list[Effect]:
         effects = self._halt_on_disk_failure(lambda: [*self._write_pending(now), *self._answer()])
@@ -187,7 +224,7 @@ class WalActor:
         return []
 
     def _advance_scrub(self, now: Millis) -> list[Effect]:
-        """Raft has the entries in memory, so damage costs nothing if they reach the store before the next start."""
+        """Damage costs nothing if raft has the entries in memory, and they reach the store before the next start."""
         wal, damaged, effects = self._wal, None, list[Effect]()
         assert wal is not None, "the log is open"
         self._scrub = self._scrub or wal.scrub_slices()

@@ -286,6 +286,8 @@ class Raft(MemberState):
         applying = self.applying
         if self.commit <= applying or self.log.durable <= applying or self.lacks_store:
             return False
+        if applying < self.log.mark.index and (self.backlog is None or applying >= self.backlog.last.index):
+            return False
         config = self.config
         return (
             applying - self.applied < config.max_unapplied_entries
@@ -302,7 +304,8 @@ class Raft(MemberState):
         bytes_max = min(
             config.max_unapplied_bytes - self.log.bytes_between(self.applied, self.applying), APPLY_BYTES_MAX
         )
-        entries = self.log.slice(Index(self.applying + 1), room, bytes_max)
+        log = self.backlog if self.backlog is not None and self.applying < self.log.mark.index else self.log
+        entries = log.slice(Index(self.applying + 1), room, bytes_max)
         self.applying = entries[-1].index
         return entries
 

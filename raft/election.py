@@ -159,7 +159,7 @@ class Elections:
                 self.on_request_vote(candidate, request)
 
     def _is_unfit(self) -> bool:
-        lacks_store = self._state.lacks_store and not self._has_longer_log
+        lacks_store = self._state.waits_for_store and not self._has_longer_log
         return self._state.disk_stuck or lacks_store or self.is_stopping or self._takes_no_part()
 
     @property
@@ -411,6 +411,6 @@ class Elections:
         """Start an election immediately, without a pre-vote, if our leader asks for it (thesis, section 3.10)."""
         state = self._state
         from_leader = message.term == state.term and sender == state.leader and state.role is Role.FOLLOWER
-        is_fit = not (state.disk_stuck or state.lacks_store or self.is_stopping)
+        is_fit = not (state.disk_stuck or state.waits_for_store or self.is_stopping)
         if from_leader and state.configuration.is_voter(state.member) and is_fit:
             self._campaign(Cause.TIMEOUT_NOW_RECEIVED)

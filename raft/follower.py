@@ -25,6 +25,7 @@ from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4, Version
 from raft.configuration import Configuration
 from raft.election import Elections
+from raft.log import Log
 from raft.proposals import ProposalQueue
 from raft.state import MemberState
 
@@ -42,6 +43,11 @@ SILENT_HEARTBEATS: Final = 2
 """A leader that has missed so many can have been set back with its memory meanwhile."""
 ENTRY_OVERHEAD_BYTES: Final = 300
 """Memory of an entry besides its data."""
+
+
+def held_bytes(log: Log, after: Index, last: Index) -> int:
+    """Return the memory that the entries `after < index <= last` take."""
+    return log.bytes_between(after, last) + (last - max(after, log.mark.index)) * ENTRY_OVERHEAD_BYTES
 
 
 def check_term_step(state: MemberState, sender: MemberId, message: PeerMessage) -> None:
@@ -206,12 +212,10 @@ class Follower:
     def apply_lags(self) -> bool:
         """Whether the applier is too far behind for new entries; they are dropped and the leader sends them again.
 
-        Unapplied entries stay in memory, and a member can be slower than the others for hours.
+        Unapplied entries take memory until they are spilled, and a member can be slower than the others for hours.
         """
         state = self._state
-        waiting = state.commit - max(state.applied, state.log.mark.index)
-        held_bytes = state.log.bytes_between(state.applied, state.commit) + waiting * ENTRY_OVERHEAD_BYTES
-        return held_bytes >= LAG_FACTOR * state.config.max_unapplied_bytes
+        return held_bytes(state.log, state.applied, state.commit) >= LAG_FACTOR * state.config.max_unapplied_bytes
 
     def _append_new_entries(self, message: AppendEntries) -> None:
         """Append the new entries; first drop ours from the first one with another term on (thesis, section 3.5)."""

@@ -17,7 +17,8 @@ def check(raft: Raft) -> None:
 
 
 def _check_cursors(raft: Raft) -> None:
-    assert raft.log.mark.index <= raft.applied, f"log cut at {raft.log.mark.index}, applied only {raft.applied}"
+    assert raft.log.start.index <= raft.applied, f"log cut at {raft.log.start.index}, applied only {raft.applied}"
+    assert raft.log.mark.index <= raft.commit, "only committed entries are spilled"
     assert raft.applied <= raft.applying, f"applied {raft.applied}, but the applier received only {raft.applying}"
     assert raft.applying <= raft.commit, f"applying {raft.applying}, committed only {raft.commit}"
     assert raft.commit <= raft.log.last.index, f"commit {raft.commit} exceeds the last index {raft.log.last.index}"
@@ -45,6 +46,6 @@ def _check_role(raft: Raft) -> None:
 def _check_configurations(raft: Raft) -> None:
     indexes = [index for index, _ in raft.configurations.entries]
     assert indexes == sorted(set(indexes)), f"configurations are not sorted by index: {indexes}"
-    assert indexes[0] == raft.log.mark.index, "the first configuration is the one at the mark"
+    assert indexes[0] == raft.log.start.index, "the first configuration is the one at the mark"
     assert indexes[-1] <= raft.log.last.index, "the last configuration is in the log"
     raft.configuration.check()

@@ -121,13 +121,12 @@ class Replication:
         state = self._state
         if state.now - progress.sent_at < self._append_timeout_ms() or not self._is_active(progress):
             return
-        log = progress.source(state.log)
+        log = state.log
         if progress.state is ProgressState.SNAPSHOT:
-            log = progress.log_for(0, state.log)
-            previous = log.mark.index
+            previous = log.start.index
         elif not progress.inflight and not progress.probe_sent:
             return
-        elif progress.next_index <= log.mark.index:
+        elif progress.next_index <= log.start.index:
             progress.probe_again()  # the log was cut in the meantime
             return
         else:
@@ -204,7 +203,7 @@ class Replication:
         state = self._state
         config = state.config
         return (
-            progress.next_index <= progress.source(state.log).last.index
+            progress.source(state.log).mark.index < progress.next_index <= state.log.last.index
             and len(progress.inflight) < config.max_inflight_appends
             and (not progress.inflight or progress.inflight_bytes < config.max_inflight_bytes)
             and (len(progress.inflight) < 2 or progress.inflight_bytes < progress.window_bytes)
@@ -217,7 +216,7 @@ class Replication:
         if progress.state is ProgressState.SNAPSHOT:
             return
         log = progress.source(state.log)
-        if progress.state is ProgressState.REPLICATE and progress.next_index <= log.mark.index:
+        if progress.state is ProgressState.REPLICATE and progress.next_index <= state.log.start.index:
             # The log was cut before this follower had all entries.
             progress.probe_again()
         if progress.state is ProgressState.PROBE:
@@ -250,12 +249,14 @@ class Replication:
     def _probe(self, progress: Progress) -> None:
         """Send one append; the next one follows the reply."""
         state = self._state
-        log = progress.source(state.log)
-        if progress.next_index <= log.mark.index:
+        if progress.next_index <= state.log.start.index:
             # The follower may need entries that are cut. Probe at the start of our log before a snapshot is built.
-            progress.next_index = log.first_index
+            progress.next_index = Index(state.log.start.index + 1)
+        log = progress.source(state.log)
         # The first probe carries entries because it often matches. An inactive follower gets empty probes.
         with_entries = progress.last_reply_at is None or self._is_active(progress)
+        if with_entries and progress.next_index <= log.mark.index:
+            return  # they are being read from the disk
         entries_max = state.config.max_append_entries if with_entries else 0
         probe = self._append_after(log, Index(progress.next_index - 1), entries_max, commit_only=False)
         state.send(progress.member, probe, bulk=True)
@@ -316,7 +317,7 @@ class Replication:
             return
         if message.matched > state.log.last.index:
             raise LogsDiverged(f"{sender:x} acknowledges {message.matched}, our log ends at {state.log.last.index}")
-        first = progress.log_for(message.matched, state.log).first_index
+        first = Index(state.log.start.index + 1)
         if progress.acknowledged(message.matched, first, state.now, state.config.election_timeout_ms):
             committed = state.commit
             self.advance_commit()
@@ -331,10 +332,10 @@ class Replication:
         has_lost = max(message.conflict.index, progress.matched) < durable <= message.matched
         if has_lost and state.log.term_at(state.commit) == state.term and has_quorum_without(state, progress.member):
             # It must not just catch up: the next heartbeat shows it what it has lost.
-            progress.acknowledged(durable, state.log.first_index, state.now, state.config.election_timeout_ms)
+            first = Index(state.log.start.index + 1)
+            progress.acknowledged(durable, first, state.now, state.config.election_timeout_ms)
         else:
-            log = progress.log_for(message.conflict.index, state.log)
-            progress.rejected(message.matched, message.conflict, log, state.now)
+            progress.rejected(message.matched, message.conflict, state.log, state.now)
 
     def on_heartbeat_reply(self, sender: MemberId, message: HeartbeatReply) -> None:
         """Note that the follower is active and which read round it has confirmed."""

@@ -1,9 +1,10 @@
-"""The part of the log that is in memory: all entries after the mark of the last cut.
+"""The log as raft has it in memory: the entries after `mark`, and the terms of those that are only on the disk.
 
-Invariants: the entries are contiguous after `mark.index`; terms never decrease; `mark.index <= durable <= last.index`.
+Invariants: the entries are contiguous after `mark.index`; terms never decrease; those up to the mark are committed;
+`start.index <= mark.index <= durable <= last.index`.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 
 from protocol.checksum import CHECKSUM_BYTES
@@ -12,10 +13,22 @@ from protocol.errors import InvariantViolation
 from protocol.types import Index, Term
 
 
+def _index_of(position: LogPosition) -> Index:
+    return position.index
+
+
+def _term_of(entry: Entry) -> Term:
+    return entry.term
+
+
 class Log:
     """Contiguous entries after a mark; `durable` is the last index that is on this node's disk."""
 
     def __init__(self, mark: LogPosition = LOG_START, entries: Sequence[Entry] = ()) -> None:
+        self.start = mark
+        """The mark of the log on disk. The entries from there up to `mark` are *spilled*: only the WAL has them."""
+        self._term_ends: list[LogPosition] = []
+        """The last spilled entry of each term."""
         self.mark = mark
         self.last = mark
         """The position of the last entry, durable or not."""
@@ -50,9 +63,16 @@ class Log:
         offset = index - self.mark.index
         if offset == 0:
             return self.mark.term
-        if offset < 0 or offset > len(self._entries):
-            return None
-        return self._entries[offset - 1].term
+        if offset > 0:
+            return self._entries[offset - 1].term if offset <= len(self._entries) else None
+        if index <= self.start.index:
+            return self.start.term if index == self.start.index else None
+        return self._term_ends[bisect_left(self._term_ends, index, key=_index_of)].term
+
+    def position_at(self, index: Index) -> LogPosition:
+        term = self.term_at(index)
+        assert term is not None, f"the log holds {self.start.index}..{self.last.index}, not {index}"
+        return LogPosition(term, index)
 
     def time_at(self, index: Index) -> int:
         """Return the time of the last entry up to `index` that has one; 0 if the log has none."""
@@ -132,21 +152,34 @@ class Log:
         self.durable = last.index
         return True
 
+    def spill(self, index: Index) -> None:
+        """Drop the committed entries up to `index` from the memory, except for their terms."""
+        assert index <= self.durable, "only durable entries can be cut"
+        dropped = index - self.mark.index
+        if dropped <= 0:
+            return
+        if self._term_ends and self._term_ends[-1].term == self._entries[0].term:
+            self._term_ends.pop()
+        end = 0
+        while end < dropped:
+            end = bisect_right(self._entries, self._entries[end].term, end, dropped, key=_term_of)
+            self._term_ends.append(self._entries[end - 1].position)
+        self.mark, self._begin = self._term_ends[-1], self._ends[dropped - 1]
+        del self._entries[:dropped]
+        del self._ends[:dropped]
+
     def cut(self, mark: LogPosition) -> None:
-        """Drop the entries up to and including `mark`."""
-        assert mark.index <= self.durable, "only durable entries can be cut"
+        """Drop the entries up to and including `mark`, spilled or not."""
         assert self.holds(mark), "the mark is in the log"
-        dropped = mark.index - self.mark.index
-        if dropped > 0:
-            self._begin = self._ends[dropped - 1]
-            del self._entries[:dropped]
-            del self._ends[:dropped]
-        self.mark = mark
+        self.spill(mark.index)
+        self.start = mark
+        del self._term_ends[: bisect_right(self._term_ends, mark.index, key=_index_of)]
 
     def restart(self, mark: LogPosition) -> None:
         """Replace the log by a snapshot that ends at `mark`."""
         assert mark.index > self.mark.index, "a snapshot only moves a log forward"
-        self.mark = self.last = mark
+        self.start = self.mark = self.last = mark
+        self._term_ends.clear()
         self._entries.clear()
         self._ends.clear()
         self._begin = 0
@@ -169,9 +202,13 @@ class Log:
             if entry.term <= position.term:
                 return entry.position
             offset -= 1
-        return self.mark
+        ends = self._term_ends[: bisect_right(self._term_ends, position.term, key=lambda end: end.term)]
+        if not ends or position.index <= self.start.index:
+            return self.start
+        return self.position_at(min(position.index, ends[-1].index))
 
     def check(self) -> None:
+        assert self.mark == (self._term_ends or [self.start])[-1], "every spilled entry has a term"
         assert self.mark.index <= self.durable, f"durable {self.durable} is below the mark {self.mark.index}"
         assert self.durable <= self.last.index, f"durable {self.durable} exceeds the last index {self.last.index}"
         assert self.last.index == self.mark.index + len(self._entries), "`last` is the last entry"

@@ -67,7 +67,7 @@ class Progress:
         self.is_unverified = False
         """The follower's store is, or will be, a copy that no hash check has covered yet."""
         self.backlog: Log | None = None
-        """Committed entries after the follower's snapshot, which the owner provides when the log has cut them."""
+        """Spilled entries for the next appends, which the owner reads from the disk."""
         self.round_acked = 0
         self.timed_round: tuple[int, Millis] | None = None
         """The heartbeat round whose round-trip time is measured; one at a time."""
@@ -76,16 +76,12 @@ class Progress:
     def needs_snapshot(self) -> bool:
         return self.state is ProgressState.SNAPSHOT or self.lacks_store
 
-    def log_for(self, index: int, log: Log) -> Log:
-        """Return where to look for the entry at `index`: in the backlog if that reaches further back than `log`."""
-        backlog = self.backlog
-        return backlog if backlog is not None and max(index, backlog.mark.index) < log.mark.index else log
-
     def source(self, log: Log) -> Log:
-        """Return the log for the next append: `log`, unless only the backlog has the entry before it."""
-        previous = Index(self.next_index - 1)
-        older = self.log_for(previous, log)
-        return log if older is log or older.term_at(previous) is None else older
+        """Return the log for the next append: `log`, unless its first entry is spilled and the backlog has got it."""
+        backlog = self.backlog
+        if backlog is None or self.next_index > log.mark.index:
+            return log
+        return backlog if backlog.mark.index < self.next_index <= backlog.last.index else log
 
     def replied_since(self, instant: Millis) -> bool:
         """Whether the follower has replied at or after `instant`."""
@@ -133,12 +129,12 @@ class Progress:
             return
         # The hint is the last index that can match by the follower's terms. Our terms may exclude it.
         meeting = log.find_conflict_by_term(hint)
-        if hint.index < log.mark.index or (meeting.index == at and at == log.mark.index):
+        if hint.index < log.start.index or (meeting.index == at and at == log.start.index):
             self._enter(ProgressState.SNAPSHOT, self.next_index)
             self.sent_at = now
             return
         # The entry in which the logs meet is sent too: after a rollback two leaders can have written in one term.
-        self.next_index = Index(max(min(at, max(meeting.index, log.first_index)), self.matched + 1))
+        self.next_index = Index(max(min(at, max(meeting.index, log.start.index + 1)), self.matched + 1))
         self.probe_sent = False
 
     def probe_again(self) -> None:

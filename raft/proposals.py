@@ -183,7 +183,10 @@ class ProposalQueue(RequestTable[tuple[bytes, int]]):
             return ErrorCode.TOO_MANY_REQUESTS
         if state.commit - state.applied >= config.max_unapplied_entries:
             return ErrorCode.TOO_MANY_REQUESTS
-        if log.bytes_between(state.applied, state.commit) >= config.max_unapplied_bytes:
+        if (
+            log.bytes_between(state.applied, state.commit) >= config.max_unapplied_bytes
+            or state.applied < log.mark.index
+        ):
             return ErrorCode.TOO_MANY_REQUESTS
         state.append(kind, self._timed(data))
         return ErrorCode.OK

@@ -11,7 +11,8 @@ from protocol.types import NO_MEMBER, Index, Millis, Term
 from protocol.versions import V0_4
 from raft.configuration import REMOVED_REMEMBERED_MAX, Configuration
 from raft.core import Raft
-from raft.follower import acknowledge
+from raft.follower import ENTRY_OVERHEAD_BYTES, acknowledge, held_bytes
+from raft.log import Log
 from raft.progress import ProgressState
 from raft.roles import Cause
 from raft.state import MemberState
@@ -26,7 +27,7 @@ next snapshot before it has caught up after the last one."""
 def should_cut(state: MemberState) -> bool:
     """Whether a cut would drop `snapshot_count` entries, or damaged ones, or the log takes too much memory."""
     config = state.config
-    if state.log.mark.index < state.damaged_until <= _cut_index(state, Index(min(state.applied, state.log.durable))):
+    if state.log.start.index < state.damaged_until <= _cut_index(state, Index(min(state.applied, state.log.durable))):
         return True
     if state.log.bytes_in_memory > config.max_log_bytes:
         # Only if a cut frees half of it: most entries may not be applied yet.
@@ -37,6 +38,30 @@ def should_cut(state: MemberState) -> bool:
     return _cut_index(state, state.applied) - state.log.mark.index >= config.snapshot_count
 
 
+def should_cut_spilled(state: MemberState, needed_after: Index | None) -> bool:
+    """Whether half of the spilled entries are applied, and not among those that followers need."""
+    start, mark = state.log.start.index, state.log.mark.index
+    free = min(state.applied, mark if needed_after is None else needed_after)
+    return start < mark and 2 * (free - start) >= mark - start
+
+
+def should_spill(state: MemberState) -> bool:
+    """Whether the entries that wait for a new store, or behind spilled ones, take too much memory."""
+    if not state.waits_for_store:
+        return False
+    last = Index(min(state.commit, state.log.durable))
+    return held_bytes(state.log, state.applied, last) >= state.config.max_unapplied_bytes
+
+
+def spill(state: MemberState) -> None:
+    spill_to(state.log, Index(min(state.commit, state.log.durable)), state.config.max_unapplied_bytes // 4)
+
+
+def spill_to(log: Log, last: Index, kept_bytes: int) -> None:
+    """Spill the entries up to `last`, except for the newest ones; these keep `kept_bytes` of data and of overhead."""
+    log.spill(log.kept_within(last, kept_bytes // ENTRY_OVERHEAD_BYTES, kept_bytes))
+
+
 def _cut_index(state: MemberState, last: Index) -> Index:
     """Return where to cut if the store has durably applied everything up to `last`.
 
@@ -45,6 +70,8 @@ def _cut_index(state: MemberState, last: Index) -> Index:
     limit also in a full log: a gap is for ever.
     """
     config = state.config
+    if last < state.log.mark.index:
+        return last
     index = state.log.kept_within(last, config.snapshot_catchup_entries, config.max_log_bytes // 4)
     index = max(index, state.damaged_until) if state.damaged_until <= last else index
     if state.leading is None:
@@ -63,15 +90,20 @@ def _cut_index(state: MemberState, last: Index) -> Index:
     return needed if is_small or not is_full else index
 
 
-def cut(state: MemberState, durable: Index) -> LogMark | None:
-    """Cut the log as far as the store's `durable` index allows; return the new mark, or None without a cut."""
-    return cut_at(state, _cut_index(state, Index(min(durable, state.applied, state.log.durable))))
+def cut(state: MemberState, durable: Index, needed_after: Index | None = None) -> LogMark | None:
+    """Cut the log as far as the store's `durable` index allows; return the new mark, or None without a cut.
+
+    The entries after `needed_after` are only spilled.
+    """
+    index = _cut_index(state, Index(min(durable, state.applied, state.log.durable)))
+    state.log.spill(index)
+    return cut_at(state, index if needed_after is None else min(index, max(needed_after, state.damaged_until)))
 
 
 def cut_at(state: MemberState, index: Index) -> LogMark | None:
     """Cut the log up to an entry that the store has durably applied; return the new mark, or None without a cut."""
     term = state.log.term_at(index)
-    if index <= state.log.mark.index or term is None:
+    if index <= state.log.start.index or term is None:
         return None
     configuration = state.configurations.at(index)
     state.configurations.cut(index)

@@ -106,6 +106,8 @@ class RecoveredState(NamedTuple):
     hard_state: HardState
     entries: tuple[Entry, ...]
     applied: Index
+    log: Log | None = None
+    """The log, if the owner has built it. Of `entries` only the configurations are needed then."""
 
 
 class MemberState:
@@ -117,7 +119,9 @@ class MemberState:
         self.member = member
         self.config = config
         self.now = now
-        self.log = Log(LogPosition(recovered.mark.term, recovered.mark.index), recovered.entries)
+        self.log = recovered.log or Log(LogPosition(recovered.mark.term, recovered.mark.index), recovered.entries)
+        self.backlog: Log | None = None
+        """Spilled entries for the applier, which the owner reads from the disk."""
         state = recovered.hard_state
         self.term = max(state.term, self.log.last.term)
         self.voted_for = state.voted_for if self.term == state.term else NO_MEMBER
@@ -192,6 +196,11 @@ class MemberState:
     def serving_clients(self) -> bool:
         """Whether clients of this member have written, read or watched within the last election timeout."""
         return self.now < self.serving_clients_until
+
+    @property
+    def waits_for_store(self) -> bool:
+        """Whether there is no store, or it has yet to apply spilled entries. That can take minutes."""
+        return self.lacks_store or self.applied < self.log.mark.index
 
     @property
     def disk_stuck(self) -> bool:

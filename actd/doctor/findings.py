@@ -706,7 +706,7 @@ def _damage(reading: Reading) -> Iterator[Finding]:
         if each is reading.leader and not damage.usable:
             severity, state = "bad", "It leads, so no member gets a snapshot. If that lasts: docs/repair.md, By hand."
         if each.refuses_entries:
-            state = "It acknowledges no more writes: those that wait for a new store have reached their memory limit."
+            state = "It acknowledges no more writes: its disk has no room for those that wait for a new store."
             severity, state = "bad", f"{state} {tolerance_text(reading)}"
         evidence = f"{_sentence(damage.reason.rstrip('.'))} {state}"
         remedy = f"Its repair waits for {damage.waits_for}."

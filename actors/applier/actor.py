@@ -73,7 +73,6 @@ from protocol.messages.raft_applier import (
     InstallSnapshot,
     OpenStore,
     OwnLeadershipChanged,
-    ReadBacklog,
     ScrubStore,
     ServeLeaseRequests,
     ServeReads,
@@ -206,7 +205,7 @@ class ApplierActor:
         retry = Timer(scheduler, lambda: self._emit([] if self.store is None else self._defragment(self.store)))
         self._defragmentation = Defragmentation(disk, config.storage, retry)
         peek = (lambda _path: None) if open_checkpoint is None else partial(self._opener.peek, open_checkpoint)
-        self._checkpoints = Checkpoints(self._require_store, disk, scheduler, peek)
+        self._checkpoints = Checkpoints(self._require_store, disk, peek)
         self._damage, self._marks = OwnDamage(disk, config.raft.max_repairs, unix_ms), Marks(scheduler, disk)
         self._hash_checks = HashChecks(identity.member, self._errors, self._damage)
         self._damage_effects: list[Effect] = []
@@ -684,8 +683,6 @@ class ApplierActor:
             effects.append(Send("gateway", answer))
         self._throttle.on_applied(took_s)
         self._note_unflushed(took_s / SLICE_S, effects)
-        if self.keeps_backlog:
-            effects += self._checkpoints.backlog.add((entry,), store.size_in_use)
         if store.has_hash_checks:
             effects += self._hash_checks.on_applied(store)
         if self._held_until_applied:
@@ -909,10 +906,6 @@ class ApplierActor:
 
     # --- flush and snapshot ----------------------------------------------------------------------
 
-    @property
-    def keeps_backlog(self) -> bool:
-        return self._checkpoints.backlog.name is not None
-
     def _on_store_flushed(self, message: StoreFlushed) -> list[Effect]:
         self._checkpoints.flushing -= 1
         return [Send("raft", message), *self._handle_after_background()]
@@ -993,6 +986,4 @@ def _story(error: Exception) -> dict[str, object]:
 
 
 def _follows_entries(message: Message, source: Source) -> bool:
-    return isinstance(message, StopActor) or (
-        source.actor == "raft" and not isinstance(message, EntriesDelayed | ReadBacklog)
-    )
+    return isinstance(message, StopActor) or (source.actor == "raft" and not isinstance(message, EntriesDelayed))

@@ -13,15 +13,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from actors.applier.backlog import Backlog
 from actors.applier.damage import UNAGREED_FILE, OwnDamage
 from actors.applier.exports import SnapshotExports
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Log, RunInBackground, Send
 from actors.runtime.internal_errors import InternalErrors
-from actors.runtime.scheduler import Scheduler, Timer
+from actors.runtime.scheduler import Timer
 from config.cluster import StorageConfig
-from protocol.entries import INCONSISTENT_STORE, LogPosition, MemberHash
+from protocol.entries import INCONSISTENT_STORE, MemberHash
 from protocol.errors import DiskFailed, StoreDamaged
 from protocol.message import Message
 from protocol.messages.gateway_applier import HashComputed, HashFailed, MemberHashLogged, TableDefragmented
@@ -119,9 +118,7 @@ class Defragmentation:
 class Checkpoints:
     """The flushes and checkpoints in progress."""
 
-    def __init__(
-        self, store: Callable[[], MvccStore], disk: Disk, scheduler: Scheduler, peek: Callable[[str], Index | None]
-    ) -> None:
+    def __init__(self, store: Callable[[], MvccStore], disk: Disk, peek: Callable[[str], Index | None]) -> None:
         """`store` returns the open store, or raises `StoreDamaged`. `peek` is as `StoreOpener.peek`."""
         self._peek = peek
         self._undurable: MvccStore | None = None
@@ -130,7 +127,6 @@ class Checkpoints:
         self.flushing = 0
         """The number of flushes and checkpoints whose result the applier has not got yet."""
         self.exports = SnapshotExports(self.begin, self.delete)
-        self.backlog = Backlog(disk, self.delete, scheduler)
         self._disk = disk
         self._store = store
 
@@ -140,7 +136,6 @@ class Checkpoints:
         handlers.add(DropSnapshot, lambda message: self.delete(message.name))
         handlers.add(CheckpointDeleted, lambda _message: [])
         self.exports.add_handlers(handlers)
-        self.backlog.add_handlers(handlers)
 
     def _on_flush(self, _message: FlushStore) -> list[Effect]:
         store = self._store()
@@ -187,10 +182,9 @@ class Checkpoints:
             return self.on_attempted(
                 CheckpointAttempted(name=name, attempt=attempt, index=None, term=Term(0), failure=str(error))
             )
-        if not name.startswith((BACKUP, EXPORT_PREFIX, SCRUB_PREFIX)):
-            self.backlog.begin(name, LogPosition(store.term, store.applied))
         is_doubted = store.version >= V0_4 and bool(read_file(disk, UNAGREED_FILE))
         applied, attempted = store.applied, partial(CheckpointAttempted, name=name, attempt=attempt, term=store.term)
+        store_bytes = store.size_in_use
 
         def job() -> CheckpointAttempted:
             try:
@@ -206,7 +200,7 @@ class Checkpoints:
             if is_exact and (found := self._peek(path)) not in (None, applied):
                 failure = f"the files of the store end at entry {found} instead of {applied}"
                 return attempted(index=None, failure=failure, is_damaged=True)
-            return attempted(index=applied if is_exact else None, terms=terms)
+            return attempted(index=applied if is_exact else None, terms=terms, store_bytes=store_bytes)
 
         self.flushing += 1
         return [RunInBackground(job, "build_snapshot")] if attempt <= BACKGROUND_ATTEMPTS else self.on_attempted(job())
@@ -229,7 +223,8 @@ class Checkpoints:
         if name.startswith(EXPORT_PREFIX):
             return [*self.exports.checkpointed(name, has_failed=index is None, is_damaged=message.is_damaged), log]
         answer = BackupCheckpointBuilt if name.startswith(BACKUP) else SnapshotBuilt
-        return [Send("raft", answer(name=name, index=index, term=message.term, terms=message.terms)), log]
+        built = answer(name=name, index=index, term=message.term, terms=message.terms, store_bytes=message.store_bytes)
+        return [Send("raft", built), log]
 
 
 def _after_recount(

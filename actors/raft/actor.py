@@ -41,7 +41,7 @@ from actors.runtime.scheduler import Timer
 from config.cluster import RaftConfig
 from protocol import codec
 from protocol.damage import Damage, StoreDamage
-from protocol.entries import Entry
+from protocol.entries import Entry, LogPosition, is_configuration
 from protocol.errors import (
     Corruption,
     ErrorCode,
@@ -60,8 +60,11 @@ from protocol.versions import V0_4
 from raft import invariants, membership
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from raft.core import Raft
+from raft.follower import LAG_FACTOR, held_bytes
+from raft.log import Log as RaftLog
 from raft.pending_writes import NOTHING_READY, Ready
 from raft.roles import Role
+from raft.snapshot import spill_to
 from raft.state import RecoveredState
 
 REPLAY_LOG_INTERVAL_MS: Final = 5000
@@ -77,11 +80,14 @@ ABSENT_MS: Final = 5000
 class LogReplay:
     """The log that the WAL actor has recovered, until all its entries are applied."""
 
-    def __init__(self, actor: ActorEffects, started: Callable[[], None]) -> None:
+    def __init__(self, actor: ActorEffects, config: RaftConfig, started: Callable[[], None]) -> None:
         """`started` is called when the replay is complete."""
         self._actor = actor
         self._started = started
-        self.entries: list[Entry] = []
+        self.log = RaftLog()
+        self.configurations: list[Entry] = []
+        self._bytes_max = config.max_log_bytes + LAG_FACTOR * config.max_unapplied_bytes
+        """A log that has spilled nothing takes no more memory."""
         self._final_part: raft_wal.LogRecovered | None = None
         self._hook = actor.hook("replay", self._log_progress)
         self._last = Index(0)
@@ -89,7 +95,15 @@ class LogReplay:
 
     def on_recovered(self, part: raft_wal.LogRecovered) -> None:
         assert self._final_part is None, "the log has one end"
-        self.entries.extend(part.entries)
+        if self.log.last.index == 0:
+            self.log = RaftLog(LogPosition(part.mark.term, part.mark.index))
+        log = self.log
+        log.append(part.entries)
+        log.persisted(log.last)
+        self.configurations += filter(is_configuration, part.entries)
+        committed = Index(min(part.hard_state.commit, log.last.index))
+        if held_bytes(log, log.mark.index, committed) > self._bytes_max:
+            spill_to(log, committed, self._bytes_max // 4)
         if part.final:
             self._final_part = part
 
@@ -98,8 +112,7 @@ class LogReplay:
         end = self._final_part
         if end is None:
             raise InvariantViolation("the store was opened before the log was complete")
-        entries, self.entries = tuple(self.entries), []
-        last = entries[-1].index if entries else end.mark.index
+        last = self.log.last.index
         if applied > last:
             reason = (
                 f"store and log do not belong together: the log holds {end.mark.index + 1}..{last}, the store has "
@@ -110,7 +123,7 @@ class LogReplay:
         self._last = last
         self._logged_at = now
         self._hook.plan()
-        return RecoveredState(end.mark, end.hard_state, entries, applied)
+        return RecoveredState(end.mark, end.hard_state, tuple(self.configurations), applied, self.log)
 
     def _log_progress(self, core: Raft, now: Millis) -> bool:
         """Log the progress every `REPLAY_LOG_INTERVAL_MS`; call `started` when the replay is complete."""
@@ -222,7 +235,7 @@ class RaftActor(ActorEffects):
         self._ready = NOTHING_READY
         """The core's output in this turn, for the trace."""
         self._rng = rng
-        self._replay = LogReplay(self, started)
+        self._replay = LogReplay(self, config, started)
         self._leading_term: Term | None = None
         """The term that the applier knows as led by this member; None: it knows that this member does not lead."""
         self._last_leadership: tuple[int, MemberId, Configuration, bool, bool] | None = None
@@ -403,9 +416,9 @@ class RaftActor(ActorEffects):
             self._replay.on_recovered(message)
             if message.final:
                 # Raises `UnsupportedVersion` while the store is untouched: to open it changes its files.
-                _, latest = LoggedConfigurations(self._founding, message.mark, self._replay.entries).entries[-1]
+                _, latest = LoggedConfigurations(self._founding, message.mark, self._replay.configurations).entries[-1]
                 latest.require_supported(self.identity.member)
-                last = self._replay.entries[-1].index if self._replay.entries else message.mark.index
+                last = self._replay.log.last.index
                 timelines = timeline_ends(latest.timelines, last)
                 self.emit(Send("applier", raft_applier.OpenStore(mark=message.mark, last=last, timelines=timelines)))
             else:

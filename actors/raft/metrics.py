@@ -27,7 +27,9 @@ def measure(core: Raft, metrics: ActorMetrics, is_connected: Callable[[MemberId]
     _measure_peers(core, metrics, is_connected)
     _measure_configuration(core, metrics)
     followers = core.leading.progress.values() if core.leading is not None else ()
-    cut = [each for each in followers if each.state is ProgressState.SNAPSHOT or each.next_index <= core.log.mark.index]
+    cut = [
+        each for each in followers if each.state is ProgressState.SNAPSHOT or each.next_index <= core.log.start.index
+    ]
     metrics.status.behind_log = tuple([f"{each.member:x}" for each in cut])
 
 

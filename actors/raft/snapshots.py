@@ -7,7 +7,7 @@ replaced; while a snapshot is installed the applier gets no entries.
 
 from typing import Final, NamedTuple
 
-from actors.raft.backlog import BacklogReader
+from actors.raft.backlog import Backlog
 from actors.raft.effects import ActorEffects
 from actors.raft.metrics import Direction, SnapshotTransferMetrics
 from actors.raft.peers import PeerAddresses
@@ -48,7 +48,7 @@ class SnapshotScheduler:
         self._repair = repair
         self._actor = actor
         self._addresses = addresses
-        self._backlog = BacklogReader(actor)
+        self._backlog = Backlog(actor)
         self.installing = False
         self.is_contradicted = False
         """As in `InstallSnapshot`. Another leader's snapshot of that history can have the same terms as this log."""
@@ -82,7 +82,7 @@ class SnapshotScheduler:
         if self._repair.damage is not None:
             self.on_damage(now)
             if not self.installing:
-                self._repair.wake(core, is_receiving=self._receiving is not None)
+                self._repair.wake(core, is_receiving=self._receiving is not None, lacks_room=self._backlog.lacks_room)
 
     def _end_retry_delays(self, _core: Raft, now: Millis) -> None:
         self._retry_at = {member: at for member, at in self._retry_at.items() if at > now}
@@ -96,12 +96,12 @@ class SnapshotScheduler:
         return self._serves_followers()
 
     def _serves_followers(self) -> bool:
-        return self._outgoing is not None or self._backlog.is_kept or bool(self._delivered)
+        return self._outgoing is not None or self._backlog.is_needed or bool(self._delivered)
 
     def _advance(self, core: Raft) -> None:
         """Start a snapshot for a follower, or a cut, if one is needed."""
-        if self._backlog.is_kept:
-            self._backlog.end_turn(core, None if self._outgoing is None else self._outgoing.to)
+        sending_to = None if self._outgoing is None else self._outgoing.to
+        self._backlog.end_turn(core, sending_to, is_damaged=self._repair.damage is not None)
         if self.installing:
             return
         if self._delivered:
@@ -114,7 +114,9 @@ class SnapshotScheduler:
                 if member not in self._retry_at:
                     self._begin_sending(core, member)
                     break
-        if not self._flushing and snapshot.should_cut(core) and not core.lacks_store:
+        if self._flushing or core.lacks_store:
+            return
+        if snapshot.should_cut(core) or snapshot.should_cut_spilled(core, self._backlog.needed_after()):
             self._flushing = True
             self._actor.emit(Send("applier", raft_applier.FlushStore()))
 
@@ -138,7 +140,7 @@ class SnapshotScheduler:
         handlers.add(raft_wal.LogCut, self._on_log_cut)
         handlers.add(raft_wal.LogDamaged, self._on_log_damaged)
         handlers.add(raft_applier.SnapshotBuilt, self._on_built)
-        handlers.add(raft_applier.BacklogRead, self._backlog.on_read)
+        self._backlog.add_handlers(handlers)
         handlers.add(raft_applier.SnapshotSendEnded, self._on_send_ended)
         handlers.add(
             raft_applier.CheckpointDamaged, lambda found, _core, _now: self._actor.emit(Send("applier", found))
@@ -153,7 +155,9 @@ class SnapshotScheduler:
         self._flushing = message.durable is None  # another flush would not help
         if self.installing or message.durable is None:
             return
-        mark = snapshot.cut(core, message.durable)
+        mark = snapshot.cut(core, message.durable, self._backlog.needed_after())
+        if core.log.start != core.log.mark:
+            self._backlog.measure(core)
         if mark is not None:
             self._emit_cut(mark)
             self._actor.log("log_cut", {"index": mark.index, "durable": message.durable})
@@ -185,7 +189,7 @@ class SnapshotScheduler:
     # --- sent snapshots ----------------------------------------------------------------------------
 
     def _begin_sending(self, core: Raft, to: MemberId) -> None:
-        self._backlog.end(core, to)
+        self._backlog.end(to)
         self._snapshots_named += 1
         name = f"{core.term}-{core.applied}-{self._actor.identity.incarnation}-{self._snapshots_named}"
         self._outgoing = OutgoingSnapshot(to, name, spawned=False)
@@ -194,7 +198,6 @@ class SnapshotScheduler:
         self._actor.emit(Send("applier", raft_applier.BuildSnapshot(name=name)))
 
     def _on_built(self, message: raft_applier.SnapshotBuilt, core: Raft, now: Millis) -> None:
-        self._backlog.is_kept = True
         self.hook.plan()
         outgoing = self._outgoing
         if outgoing is None or outgoing.name != message.name:
@@ -210,7 +213,7 @@ class SnapshotScheduler:
         if index is None or configuration is None or core.leading is None:
             self._end_sending(core, now, delivered=False)
             return
-        self._backlog.begin(outgoing.to, LogPosition(message.term, index), now)
+        self._backlog.keep_for(core, outgoing.to, index, message.store_bytes)
         self._outgoing = outgoing._replace(spawned=True)
         self._sender_runs = True
         arguments: dict[str, object] = {
@@ -256,7 +259,7 @@ class SnapshotScheduler:
     # --- received snapshots ------------------------------------------------------------------------
 
     def _end_receiving(self, now: Millis, *, succeeded: bool) -> None:
-        metrics, self._receive_metrics = self._receive_metrics, None
+        metrics, self._receive_metrics, self._backlog.copy_bytes = self._receive_metrics, None, 0
         if metrics is not None:
             metrics.ended(now, succeeded=succeeded)
 
@@ -301,7 +304,7 @@ class SnapshotScheduler:
             self._receiving = (sender, offer.transfer)
             self._receive_metrics = SnapshotTransferMetrics(Direction.RECEIVED, sender, core.now, self._actor.metrics)
             self._actor.log("snapshot_offered", {"peer": f"{sender:x}", "index": offer.index, "name": offer.name})
-            self._offer = offer
+            self._offer, self._backlog.copy_bytes = offer, sum(size for _, size, _ in offer.files)
             arguments = offer.model_dump(exclude={"files"}) | self._addresses.address_of(core, sender)
             repair = self._actor.identity.repair
             is_repair = core.wants_store or (core.applied == 0 and repair is not None and bool(repair.kept))
@@ -366,7 +369,7 @@ def needs_snapshot_or_cut(core: Raft) -> bool:
         for progress in core.leading.progress.values():
             if progress.needs_snapshot:
                 return True
-    return snapshot.should_cut(core)
+    return core.log.start.index < core.log.mark.index or core.lacks_store or snapshot.should_cut(core)
 
 
 def _followers_needing_snapshot(core: Raft) -> list[MemberId]:

@@ -4,8 +4,8 @@ The member asks the leader for a snapshot with each reply to a heartbeat. A lead
 copies of its damage, so it hands the leadership to a voter with a whole store.
 
 Invariant: the new store is not older than the old one, which clients have seen. So a store that is still in use gets no
-more entries once the leader has begun to offer snapshots. Those wait in memory, so the copy is given up at their limit:
-a member that takes no more would be missing from the quorum.
+more entries once the leader has begun to offer snapshots. Those wait in the log (`actors.raft.backlog`). Only if its
+disk is too full for them is the copy given up: a member that takes no more would be missing from the quorum.
 """
 
 from typing import Final
@@ -25,10 +25,7 @@ PAUSE_ELECTION_TIMEOUTS: Final = 30
 """How long a store in use waits for the next offer, at first. It doubles, because a large one takes long to offer."""
 RETRY_ELECTION_TIMEOUTS: Final = 2
 """Time between the first two transfers of the leadership. It doubles, because the target may be damaged too."""
-OUTRUN: Final = (
-    "the writes during it have reached their memory limit. If they never get fewer, and the others have a quorum, "
-    "restart the member without its folder `store`"
-)
+NO_ROOM: Final = "the disk has no room for the entries that wait for it: make room"
 POSTPONED: Final = "its next attempt"
 
 
@@ -68,14 +65,14 @@ class StoreRepair:
     def _wait_ms(self, core: Raft) -> int:
         return PAUSE_ELECTION_TIMEOUTS * core.config.election_timeout_ms << min(self._pauses, 8)
 
-    def wake(self, core: Raft, *, is_receiving: bool) -> None:
+    def wake(self, core: Raft, *, is_receiving: bool, lacks_room: bool) -> None:
         """Follow changes of the members, end a pause that has been in vain, and hand over the leadership."""
         if self.damage is None:
             return
-        if self._paused_for != NO_MEMBER and core.follower.apply_lags():
+        if self._paused_for != NO_MEMBER and lacks_room and core.follower.apply_lags():
             self._pauses += 1
-            self._postponed_until, self._copy_failure = Millis(core.now + self._wait_ms(core)), OUTRUN
-            self._actor.emit(Log("warning", "repair_waits", {"waits_for": POSTPONED, "reason": OUTRUN}))
+            self._postponed_until, self._copy_failure = Millis(core.now + self._wait_ms(core)), NO_ROOM
+            self._actor.emit(Log("warning", "repair_waits", {"waits_for": POSTPONED, "reason": NO_ROOM}))
             if is_receiving:
                 self._actor.emit(Send("snapshot_receiver", StopActor()))
             self.resume(core)

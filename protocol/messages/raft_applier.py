@@ -4,7 +4,7 @@ The helper processes that send and receive snapshots use some of them too.
 """
 
 from protocol.damage import RepairStory, StoreDamage
-from protocol.entries import Entry, LogMark, LogPosition
+from protocol.entries import Entry, LogMark
 from protocol.message import LocalMessage
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision, Term
 
@@ -213,6 +213,7 @@ class CheckpointAttempted(LocalMessage):
     terms: bytes = b""
     failure: str = ""
     is_damaged: bool = False
+    store_bytes: int = 0
 
 
 class WorkFlushed(LocalMessage):
@@ -227,6 +228,7 @@ class SnapshotBuilt(LocalMessage):
     term: Term
     terms: bytes = b""
     """As `protocol.terms` has them."""
+    store_bytes: int = 0
 
 
 class DropSnapshot(LocalMessage):
@@ -237,26 +239,6 @@ class DropSnapshot(LocalMessage):
 
 class CheckpointDeleted(LocalMessage):
     """From the applier's background thread to the applier."""
-
-
-class ReadBacklog(LocalMessage):
-    """Read the entries that follow `after`, for `follower`. No follower needs those up to `needed_after` any more."""
-
-    follower: MemberId
-    after: Index
-    needed_after: Index
-
-
-class BacklogRead(LocalMessage):
-    """Entries after `previous`, with the requested one among them; empty if the backlog was given up."""
-
-    follower: MemberId
-    previous: LogPosition
-    entries: tuple[Entry, ...]
-
-
-class DropBacklog(LocalMessage):
-    """Stop keeping entries, which the applier does from the first checkpoint for a follower on."""
 
 
 class InstallSnapshot(LocalMessage):

@@ -91,6 +91,36 @@ class LogRecovered(LocalMessage):
     final: bool
 
 
+class ReadBacklog(LocalMessage):
+    """Read committed entries that follow `after`, at most up to `last`; `reader` is a follower, or this member."""
+
+    reader: MemberId
+    after: Index
+    last: Index
+
+
+class BacklogRead(LocalMessage):
+    """At least one entry that follows `after`, or the `failure` of the read."""
+
+    reader: MemberId
+    after: Index
+    entries: tuple[Entry, ...] = ()
+    failure: str = ""
+
+
+class MeasureLog(LocalMessage):
+    """Answer with `LogMeasured`; `copy_bytes` is the size of a snapshot that is being received."""
+
+    copy_bytes: int
+
+
+class LogMeasured(LocalMessage):
+    """The size of the log, and by how much it can grow, beside that snapshot, before the alarm NOSPACE is due."""
+
+    size_bytes: int
+    spare_bytes: int
+
+
 class PeerReached(LocalMessage):
     """Raft received a message from this member, so the wal reconnects to it without further delay."""
 

@@ -17,6 +17,8 @@ class LogMachine(RuleBasedStateMachine):
         self.log = Log()
         self.model: list[Entry] = []
         self.mark = LOG_START
+        self.spilled = [LOG_START]
+        """The positions from the start up to the mark."""
         self.durable = 0
         self.term = 1
 
@@ -57,20 +59,30 @@ class LogMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.durable > self.mark.index)
     @rule(data=st.data())
-    def cut(self, data: st.DataObject) -> None:
-        """Remove durable entries at the beginning."""
+    def spill(self, data: st.DataObject) -> None:
+        """Remove durable entries at the beginning from the memory."""
         index = data.draw(st.integers(self.mark.index + 1, self.durable))
-        entry = next(entry for entry in self.model if entry.index == index)
-        self.log.cut(entry.position)
+        self.log.spill(Index(index))
+        self.spilled += [entry.position for entry in self.model if entry.index <= index]
         self.model = [entry for entry in self.model if entry.index > index]
-        self.mark = entry.position
+        self.mark = self.spilled[-1]
+
+    @rule(data=st.data())
+    def cut(self, data: st.DataObject) -> None:
+        """Remove durable entries at the beginning, spilled or not."""
+        durable = self.spilled + [entry.position for entry in self.model if entry.index <= self.durable]
+        start = data.draw(st.sampled_from(durable))
+        self.log.cut(start)
+        self.mark = max(self.mark, start)
+        self.spilled = [position for position in durable if start <= position <= self.mark]
+        self.model = [entry for entry in self.model if entry.index > start.index]
 
     @rule(ahead=st.integers(1, 5))
     def restart(self, ahead: int) -> None:
         self.term += 1
         self.mark = LogPosition(Term(self.term), Index(self.mark.index + ahead))
         self.log.restart(self.mark)
-        self.model = []
+        self.model, self.spilled = [], [self.mark]
         self.durable = self.mark.index
 
     @precondition(lambda self: self.model)
@@ -100,8 +112,9 @@ class LogMachine(RuleBasedStateMachine):
     @rule(index=st.integers(0, 40), term=st.integers(0, 20))
     def find_conflict_by_term(self, index: int, term: int) -> None:
         """Check that the result is the last position that can match."""
-        fitting = [entry.position for entry in self.model if entry.index <= index and entry.term <= term]
-        expected = fitting[-1] if fitting else self.mark
+        positions = self.spilled + [entry.position for entry in self.model]
+        fitting = [position for position in positions if position.index <= index and position.term <= term]
+        expected = fitting[-1] if fitting else self.spilled[0]
         assert self.log.find_conflict_by_term(LogPosition(Term(term), Index(index))) == expected
 
     @invariant()
@@ -111,6 +124,8 @@ class LogMachine(RuleBasedStateMachine):
         assert self.log.durable == self.durable
         assert self.log.bytes_in_memory == sum(len(entry.data) for entry in self.model)
         assert self.log.term_at(Index(self.last.index + 1)) is None
+        assert self.log.term_at(Index(self.spilled[0].index - 1)) is None
+        assert all(map(self.log.holds, self.spilled))
         for entry in self.model:
             assert self.log.term_at(entry.index) == entry.term
         if self.model:

@@ -15,7 +15,6 @@ OMITTED = {
     "RecoverLog",
     "OpenStore",
     "DropSnapshot",
-    "DropBacklog",
     "FlushStore",
     "ClusterDescription",
 }

@@ -3,21 +3,25 @@
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import pytest
 from seeds import seeds
 
-from actors.applier import backlog
+from actors import snapshot_transfer
+from actors.runtime.actor import Source
 from config.cluster import RaftConfig
+from protocol.codec import encode
+from protocol.damage import Damage, StoreDamage
 from protocol.message import Message
-from protocol.messages.raft_applier import SnapshotBuilt
+from protocol.messages.raft_applier import SnapshotBuilt, StoreDamageFound
 from protocol.protobuf.rpc_pb2 import PutRequest
 from storage.snapshot_dirs import SNAPSHOT_DIR, snapshot_path
+from storage.wal.reader import WAL_DIR
 from testing.simulator.clients.client import SimClient
 from testing.simulator.clients.kv_workload import write_request
 from testing.simulator.cluster.actor_factory import ProductionActorFactory
-from testing.simulator.cluster.actor_process import Process
+from testing.simulator.cluster.actor_process import MailboxItem, Process
 from testing.simulator.cluster.network import NO_NETWORK_FAULTS
 from testing.simulator.cluster.node import SimNode
 from testing.simulator.cluster.repairing_node import SelfRepair
@@ -111,6 +115,10 @@ class Cluster:
         raft: Any = node.processes["raft"].actor
         return raft.core
 
+    def spilled(self, node: SimNode) -> int:
+        log = self.core(node).log
+        return int(log.mark.index - log.start.index)
+
     def follower_is_up_to_date(self) -> bool:
         core = self.core(self.follower)
         return core is not None and not core.lacks_store and core.applied >= self.world.logs.committed.last - 1
@@ -161,9 +169,8 @@ def long(*values: str) -> list[Any]:
     return [pytest.param(value, marks=pytest.mark.long) for value in values]
 
 
-def far_behind(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def far_behind() -> Cluster:
     """Return a cluster whose follower needs a snapshot that takes as long as several cuts of the leader's log."""
-    monkeypatch.setattr(backlog, "BLOCK_BYTES", 250_000)
     cluster = Cluster(SMALL_LOG)
     cluster.leave_follower_behind(12, 500_000)
     cluster.slow_down(8, 10)
@@ -171,11 +178,9 @@ def far_behind(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 
 @pytest.mark.parametrize("event", ["outage", *long("none", "restart")])
-def test_follower_catches_up_with_one_snapshot_while_the_log_is_cut(
-    event: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_follower_catches_up_with_one_snapshot_while_the_log_is_cut(event: str) -> None:
     """The event happens when it has the snapshot, but lacks the entries since. At the end no backlog is left."""
-    cluster = far_behind(monkeypatch)
+    cluster = far_behind()
     world, follower = cluster.world, cluster.follower
     assert cluster.write_until(lambda: world.counts["log_snapshot_installed"] > 0, 30)
     assert cluster.core(follower).log.last.index < cluster.core(cluster.leader).log.mark.index
@@ -190,52 +195,128 @@ def test_follower_catches_up_with_one_snapshot_while_the_log_is_cut(
     assert world.counts["snapshot_sender"] == 1
     world.run_until(world.now_us + 62 * SECOND_US)
     assert cluster.leader.disk.list(SNAPSHOT_DIR) == []
+    assert cluster.core(cluster.leader).log.start == cluster.core(cluster.leader).log.mark
 
 
-@pytest.mark.long
-def test_member_without_its_store_catches_up_with_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It keeps its log, and takes entries until too many wait for the store."""
-    monkeypatch.setattr(backlog, "BLOCK_BYTES", 250_000)
-    cluster = Cluster(SMALL_LOG.model_copy(update={"max_unapplied_bytes": 1 << 19}))
+LOW_LIMIT: Final = SMALL_LOG.model_copy(update={"max_unapplied_bytes": 1 << 17})
+
+
+@pytest.fixture
+def short_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Appends queue behind the chunks in flight, which are otherwise the whole store of this test."""
+    monkeypatch.setattr(snapshot_transfer, "WINDOW_CHUNKS", 1)
+
+
+def replacing_store(damage: str) -> tuple[Cluster, SimNode]:
+    """Return a cluster whose follower has spilled entries during a slow copy, and the third member, which is down."""
+    cluster = Cluster(LOW_LIMIT)
     world, follower = cluster.world, cluster.follower
     for _ in range(20):
         cluster.put(cluster.leader, 400_000)
+    world.run_until(world.now_us + SECOND_US)
     cluster.slow_down(8, 10)
+    (third,) = set(world.nodes) - {cluster.leader, follower}
     follower.self_repair = SelfRepair(world, follower, {node.member for node in world.nodes})
-    follower.lose_power("damage")
-    follower.disk.remove_tree("store")
-    follower.boot_if_off()
-    assert cluster.write_until(lambda: world.counts["log_snapshot_installed"] > 0, 30)
-    assert cluster.core(follower).log.last.index < cluster.core(cluster.leader).log.mark.index
-    assert cluster.write_until(cluster.follower_is_up_to_date, 30)
-    assert world.counts["snapshot_sender"] == 1
+    if damage == "lost":
+        follower.lose_power("damage")
+        follower.disk.remove_tree("store")
+        follower.boot_if_off()
+    else:
+        found = StoreDamageFound(damage=StoreDamage(Damage.STORE, "a block", is_usable=True, may_repair=True))
+        follower.processes["raft"].deliver(MailboxItem(Source("applier"), encode(found)))
+    assert world.run_until(world.now_us + 5 * SECOND_US, lambda: world.counts["snapshot_receiver"] > 0)
+    third.decommission()
+    assert cluster.write_until(lambda: cluster.spilled(follower) > 16, 15)
+    assert not world.counts["log_snapshot_installed"]
+    return cluster, third
+
+
+@pytest.mark.parametrize(
+    ("damage", "event"),
+    [("usable", "none"), ("lost", "restart")]
+    + [pytest.param(*each, marks=pytest.mark.long) for each in (("lost", "none"), ("usable", "restart"))],
+)
+@pytest.mark.usefixtures("short_window")
+def test_member_acknowledges_with_bounded_memory_while_its_store_is_replaced(damage: str, event: str) -> None:
+    """Each put needs its acknowledgement. The entries that wait are many times its limit."""
+    cluster, _ = replacing_store(damage)
+    world, follower = cluster.world, cluster.follower
+    if event == "restart":
+        follower.lose_power("test")
+        follower.boot_if_off()
+        assert world.run_until(world.now_us + 5 * SECOND_US, lambda: cluster.core(follower) is not None)
+        assert cluster.spilled(follower) > 10
+        assert cluster.core(follower).lacks_store == (damage == "lost")
+        world.run_until(world.now_us + 3 * SECOND_US)
+
+    def is_done() -> bool:
+        assert cluster.core(follower).log.bytes_in_memory <= 2 * LOW_LIMIT.max_log_bytes
+        return cluster.follower_is_up_to_date() and not cluster.spilled(follower)
+
+    assert cluster.write_until(is_done, 90)
+    assert event == "restart" or world.counts["snapshot_sender"] == 1
+
+
+@pytest.mark.parametrize("damage", ["lost", *long("usable")])
+@pytest.mark.usefixtures("short_window")
+def test_member_with_the_only_complete_log_sends_its_spilled_entries(damage: str) -> None:
+    cluster, third = replacing_store(damage)
+    world, last = cluster.world, cluster.world.logs.committed.last
+    cluster.leader.decommission()
+    third.ended = False
+    third.boot()
+    assert world.run_until(world.now_us + 30 * SECOND_US, lambda: world.leader() is third)
+    world.run_until(world.now_us + SECOND_US)
+    assert cluster.core(third).applied > last
+    cluster.put(third, 1)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("short_window")
+def test_member_with_a_usable_store_and_a_full_disk_gives_the_copy_up() -> None:
+    cluster, _ = replacing_store("usable")
+    cast("Any", cluster.follower.processes["wal"].actor).spare_bytes = lambda _for_store: 0
+    assert cluster.write_until(cluster.follower_is_up_to_date, 5)
+    assert not cluster.world.counts["log_snapshot_installed"]
+
+
+@pytest.mark.usefixtures("short_window")
+def test_member_without_a_store_refuses_entries_until_its_disk_has_room() -> None:
+    cluster, _ = replacing_store("lost")
+    world, follower = cluster.world, cluster.follower
+    core, wal = cluster.core(follower), cast("Any", follower.processes["wal"].actor)
+    wal.spare_bytes, spare_bytes = lambda _for_store: 0, wal.spare_bytes
+    cluster.put(cluster.leader, 4 * LOW_LIMIT.max_unapplied_bytes)
+    world.run_until(world.now_us + SECOND_US)
+    assert core.follower.apply_lags()
+    last = core.log.last
+    wal.spare_bytes = spare_bytes
+    cluster.put(cluster.leader, 1)
+    assert core.log.last > last
+    assert core.lacks_store
 
 
 @pytest.mark.parametrize("event", ["damaged file", *long("new leader", "full disk", "larger than the store")])
-def test_follower_gets_another_snapshot_if_the_backlog_is_lost(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = far_behind(monkeypatch)
+def test_follower_gets_another_snapshot_if_the_backlog_is_lost(event: str) -> None:
+    cluster = far_behind()
     world, disk = cluster.world, cluster.leader.disk
     assert cluster.write_until(lambda: world.counts["log_log_cut"] > 0 and world.counts["snapshot_receiver"] > 0, 30)
     cluster.write_until(lambda: False, 4)
-    (name,) = [f"{SNAPSHOT_DIR}/{name}" for name in disk.list(SNAPSHOT_DIR) if name.endswith(".backlog")]
+    assert cluster.spilled(cluster.leader)
     if event == "new leader":
         (other,) = set(world.nodes) - {cluster.leader, cluster.follower}
         assert cluster.core(cluster.leader).transfer.start(other.member)
     elif event == "damaged file":
-        for block in disk.list(name):
-            disk.open(f"{name}/{block}").write_at(1000, b"damage")
+        disk.open(f"{WAL_DIR}/{disk.list(WAL_DIR)[0]}").write_at(7_000_000, b"damage")
     else:
-        with monkeypatch.context() as patch:
-            if event == "full disk":
-                patch.setattr(backlog, "usable_bytes", lambda _disk: 0)
-            else:
-                patch.setattr(backlog, "LIMIT_BYTES_MIN", 0)
-                add = backlog.Backlog.add
-                patch.setattr(backlog.Backlog, "add", lambda self, entries, _store_bytes: add(self, entries, 0))
-            assert cluster.write_until(lambda: world.counts["log_backlog_given_up"] > 0, 2)
+        if event == "full disk":
+            cast("Any", cluster.leader.processes["wal"].actor).spare_bytes = lambda _for_store: 0
+        else:
+            cast("Any", cluster.leader.processes["raft"].actor).snapshots._backlog._limit_bytes = 0
+        assert cluster.write_until(lambda: world.counts["log_backlog_given_up"] > 0, 3)
     assert cluster.catch_up(60)
     assert (world.counts["snapshot_sender"], world.counts["log_backlog_given_up"]) == (2, event != "new leader")
-    assert not disk.exists(name)
+    assert not cluster.spilled(cluster.leader)
 
 
 def test_former_leader_leaves_the_link_to_the_new_one() -> None:

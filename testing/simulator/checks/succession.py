@@ -53,6 +53,6 @@ def _healthy_leader(world: World) -> SimNode | None:
         core = actor.core
         if core is None or core.leader != leader.member or (core.role is Role.LEADER) != (node is leader):
             return None
-        if core.lacks_store or core.disk_stuck or core.elections.abstains or core.elections.avoids_leadership:
+        if core.waits_for_store or core.disk_stuck or core.elections.abstains or core.elections.avoids_leadership:
             return None
     return leader

@@ -347,8 +347,7 @@ class Process:
         self.observer.observe_handled(self, item.source, message)
         if node.read_bug.reads_left is not None and self.name == "applier":
             node.read_bug.begin(message.kind, is_writing=self._actor_factory.has_entries(actor))
-        # Entries in a backlog go to followers, so they must stay as they are.
-        if world.fault_plan.skipped_fast_paths and not getattr(actor, "keeps_backlog", False):
+        if world.fault_plan.skipped_fast_paths:
             received, message = message, skip_fast_paths(message, self._rng, world.fault_plan.skipped_fast_paths)
             world.counts["fault_skipped_fast_paths"] += message != received
         for effect in actor.handle(message, item.source, now):

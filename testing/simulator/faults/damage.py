@@ -13,7 +13,6 @@ import copy
 import random
 from typing import Any, Final, NamedTuple
 
-from actors.raft.store_repair import OUTRUN
 from actors.runtime.bootstrap import JoinedCluster
 from protocol.codec import encode
 from protocol.damage import Damaged
@@ -151,18 +150,6 @@ class DamageInjector:
 
     def wipe_another(self, spared: SimNode) -> None:
         self._damage(self._rng.choice([node for node in self._world.nodes if node is not spared]), "wipe")
-
-    def remove_outrun_stores(self) -> None:
-        """Be the person whom `doctor` tells that the writes have outrun the copy of a store (docs/repair.md)."""
-        for node in self._world.nodes:
-            actor: Any = node.processes["raft"].actor if "raft" in node.processes else None
-            if actor is None or actor.core is None:
-                continue
-            actor.store_repair.measure(actor.core)
-            damage = actor.metrics.status.damage
-            if damage is not None and damage.usable and damage.copy_failure == OUTRUN and self.has_quorum(without=node):
-                self._world.counts["repair_by_hand"] += 1
-                self._damage(node, "no_store")
 
     def _damage_block(self, node: SimNode) -> None:
         store = store_of(node)

@@ -46,6 +46,8 @@ TICKS: Final = 150
 """Longer than the default: a repair takes about three election timeouts."""
 EXCLUDED_FAULTS: Final = ("impostor", "lost_disks", "wal_rot", "store_rot")
 """These undo their damage themselves."""
+SPILL_BYTES: Final = (None, None, 400, 400, 1500)
+"""With these limits a few entries are too many for the memory, so a member that waits for a store spills them."""
 STOPPED_TIMEOUTS: Final = 10
 """For so long a cluster without a quorum is watched after the faults."""
 
@@ -70,6 +72,8 @@ def run_repair_seed(
     config = options.config or draw_config(seed, options.nodes or founders, options.extreme_settings)
     settings = {"max_repairs": 100, "snapshot_count": rng.choice((2, 2, config.raft.snapshot_count))}
     settings["disposable_disks"] = random.Random(f"{seed}/disks").random() < 0.5
+    if limit := random.Random(f"{seed}/spill").choice(SPILL_BYTES):
+        settings |= {"max_unapplied_bytes": limit, "max_log_bytes": limit}
     config = config.model_copy(update={"raft": config.raft.model_copy(update=settings)})
     timeout_ms = config.raft.election_timeout_ms
     intervals = {name: rng.choice((3, 10)) * timeout_ms for name in ("scrub_interval_ms", "hash_check_interval_ms")}
@@ -165,7 +169,6 @@ def _await_repairs(world: World, damage: DamageInjector, *, must_recover: bool) 
         if world.now_us - began_us > time_limit_us(world, LIVE_WITHIN_TIMEOUTS):
             states = {node.name: (f"{node.member:x}", damage.is_whole(node)) for node in world.nodes}
             raise SimulationFailed("full tolerance returns", f"machines {states}, members {last}")
-        damage.remove_outrun_stores()
         world.run_until(world.now_us + timeout_us // 2)
 
 

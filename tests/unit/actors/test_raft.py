@@ -827,12 +827,12 @@ def test_member_without_a_store_shows_why_it_gets_none_and_when_it_refuses_entri
         assert (core.log.last != last) == acknowledges
 
 
-@pytest.mark.parametrize("accident", ["", "limit", "no room"])
-def test_usable_store_is_not_paused_at_the_limit_or_right_after_a_failure(driver: RaftDriver, accident: str) -> None:
+@pytest.mark.parametrize("accident", ["", "limit", "full disk", "no room"])
+def test_usable_store_is_not_paused_on_a_full_disk_or_right_after_a_failure(driver: RaftDriver, accident: str) -> None:
     driver.follow()
     core = driver.actor.core
     assert core is not None
-    if accident == "limit":
+    if accident in ("limit", "full disk"):
         core.config = core.config.model_copy(update={"max_unapplied_bytes": 1})
     damage = StoreDamage(Damage.STORE, "a block", is_usable=True, may_repair=True)
     driver.turn(raft_applier.StoreDamageFound(damage=damage))
@@ -841,13 +841,15 @@ def test_usable_store_is_not_paused_at_the_limit_or_right_after_a_failure(driver
     entry = Entry(core.term, Index(core.log.last.index + 1), EntryKind.NOOP, b"")
     append = {"previous": core.log.last, "entries": (entry,), "commit": entry.index, "commit_only": False}
     driver.turn(peer.AppendEntries(term=core.term, **append), sender=N2)
+    if accident == "full disk":
+        driver.turn(raft_wal.LogMeasured(size_bytes=1000, spare_bytes=1000))
     if accident == "no room":
         ended = lifecycle.HelperEnded(helper="snapshot_receiver", failure="")
         driver.turn(raft_applier.SnapshotReceiveFailed(reason=accident), ended)
     driver.take(driver.actor.wake(driver.now))
     driver.turn(offer(core.commit), sender=N2)
-    assert (core.lacks_store, core.wants_store) == (not accident, not accident)
-    assert bool(driver.sent(lifecycle.StopActor, "snapshot_receiver")) == (accident == "limit")
+    assert core.lacks_store == core.wants_store == (accident in ("", "limit"))
+    assert bool(driver.sent(lifecycle.StopActor, "snapshot_receiver")) == (accident == "full disk")
 
 
 def test_offer_with_an_unreadable_configuration_is_a_fault(driver: RaftDriver) -> None:
