@@ -11,7 +11,7 @@ from storage.engine.engine import Engine, SliceBudget
 from storage.engine.errors import decoding
 from storage.leases import LEASE_COST_BYTES
 from storage.mvcc.checksum import row_checksum
-from storage.mvcc.records import CHECKSUM_MASK, LEASE, LOG, unpack_lease
+from storage.mvcc.records import CHECKSUM_MASK, LEASE, LOG, STATE_KEY, unpack_lease, unpack_state
 from storage.mvcc.store import MvccStore
 from storage.mvcc.values import record_bytes
 from storage.mvcc.writer import LOG_KEY_BYTES
@@ -46,12 +46,12 @@ def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[N
             checksum += row_checksum(key, row)
             if budget.is_spent_by(row):
                 yield
+        state = unpack_state(engine.get(STATE_KEY))
+        missing = (checksum - state.checksum) & CHECKSUM_MASK
+        if missing and state.is_checksum_whole:
+            raise RowsChanged(f"the store's checksum at entry {state.applied} shows that a row has changed or is lost")
         store = MvccStore(engine, ClusterId(0), NO_MEMBER)
-    state = store.state()
-    missing = (checksum - state.checksum) & CHECKSUM_MASK
-    if missing and state.is_checksum_whole:
-        raise RowsChanged(f"the store's checksum at entry {state.applied} shows that a row has changed or is lost")
-    return Recount(state.size_in_use - size, None if state.is_checksum_whole or store.version < V0_4 else missing)
+    return Recount(store.size_in_use - size, None if state.is_checksum_whole or store.version < V0_4 else missing)
 
 
 def logical_bytes(key: bytes, row: bytes) -> int:

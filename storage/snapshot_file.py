@@ -369,7 +369,7 @@ class StoreBuilder:
         before = self._unwritten.get(KV + pair.key)
         previous_main = previous_sub = old_lease = 0
         if before is not None:
-            self._checksum -= row_checksum(KV, before)
+            self._checksum -= row_checksum(KV + pair.key, before)
             version = trailer(before)
             previous_main, previous_sub = version.main, version.sub
             old_lease = lease_of(before)
@@ -392,7 +392,7 @@ class StoreBuilder:
         changes[row_key] = row
         changes[KV + pair.key] = None if is_tombstone else row
         self.built_bytes += len(record) + LOG_KEY_BYTES
-        self._checksum += version_checksum(row) + (0 if is_tombstone else row_checksum(KV, row))
+        self._checksum += version_checksum(row) + (0 if is_tombstone else row_checksum(KV + pair.key, row))
         self._write_some()
 
     def _add_lease(self, lease: Lease) -> bool:

@@ -3,29 +3,46 @@
 RocksDB's checksums begin when a block is made, so they pass a row that memory or a merge has changed or lost. This one
 begins when an entry is applied, and needs no other member to show such a row. A row that is replaced is subtracted as
 it is read, so an error stays in the sum after its row is gone: later writes can have been made from it.
-It covers the versions of keys, leases, users, roles and the rows of v2. The other tables are made from those, or have
-times and the store's own state; hash checks compare them.
+It covers the versions of keys with their times, leases, all of authentication, the rows of v2, and the state in which
+it is stored. Hash checks compare the rest: what is made from those, alarms, and the notes about clocks and batches.
 """
 
 from typing import Final
 from zlib import crc32
 
 from storage.engine.engine import Engine
-from storage.mvcc.records import ATTACHMENT, KV, LEASE, LOG, ROLE, STUB, USER, VALUE
+from storage.mvcc.records import (
+    ATTACHMENT,
+    AUTH_KEY,
+    KV,
+    LEASE,
+    LOG,
+    PASSWORD_SINCE,
+    ROLE,
+    STAMP,
+    STUB,
+    USER,
+    VALUE,
+    log_key_parts,
+    main_and_sub,
+    record_key,
+)
 from storage.mvcc.values import stub_of
 from storage.v2.records import DIRECTORY, EVENT, EXPIRY
 
-_UNVERSIONED: Final = frozenset(ATTACHMENT + LEASE + ROLE + USER + DIRECTORY + EVENT + EXPIRY)
+_UNVERSIONED: Final = (ATTACHMENT, LEASE, ROLE, USER, AUTH_KEY, PASSWORD_SINCE, STAMP, DIRECTORY, EVENT, EXPIRY)
+_TABLES: Final = frozenset(prefix[0] for prefix in _UNVERSIONED)
 
 
 def row_checksum(key: bytes, row: bytes) -> int:
-    """Return what any row adds. A record has its key and revision, and a large one counts as its stub."""
+    """Return what any row adds. A version counts only under the key that it names, and a large one as its stub."""
     table = key[:1]
-    if table in (KV, LOG):
-        return crc32(row)
-    if table == VALUE:
-        return crc32(stub_of(row))
-    return crc32(row, crc32(key)) if key[0] in _UNVERSIONED else 0
+    if table == KV:
+        return crc32(row) * (key[1:] == record_key(row))
+    if table in (LOG, VALUE):
+        is_in_place = key == log_key_parts(table, *main_and_sub(row))
+        return crc32(row if table == LOG else stub_of(row)) * is_in_place
+    return crc32(row, crc32(key)) if key.startswith(_UNVERSIONED) else 0
 
 
 def version_checksum(row: bytes) -> int:
@@ -37,7 +54,7 @@ def unversioned_checksum(engine: Engine, changes: dict[bytes, bytes | None]) -> 
     """Return what `changes` will add, apart from versions of keys: their writer knows what they replace."""
     added = 0
     for key in changes:
-        if key[0] in _UNVERSIONED:
+        if key[0] in _TABLES and key.startswith(_UNVERSIONED):
             old, new = engine.get(key), changes[key]
             added += (0 if new is None else row_checksum(key, new)) - (0 if old is None else row_checksum(key, old))
     return added

@@ -31,6 +31,7 @@ A second put writes both again, and ``v a 00 01 ff..fd ff..ff`` -> superseded by
 
 from struct import Struct
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from protocol.errors import Corruption, StoreDamaged
 from protocol.types import Index, LeaseId, Revision, Term
@@ -140,9 +141,10 @@ _LOG_KEY: Final = Struct(">cQQ")
 _TWO_U64: Final = Struct(">QQ")
 _TRAILER: Final = Struct(">BQIQI")
 _OLD_VERSION: Final = Struct(">BQ")
-_STATE: Final = Struct(">HQQQqqqQQQQQ?")
-_STATE_BYTES_OLD: Final = (_STATE.size - 25, _STATE.size - 17)
+_STATE: Final = Struct(">HQQQqqqQQQQ")
+_STATE_BYTES_OLD: Final = (_STATE.size - 16, _STATE.size - 8)
 """Without the time, and as release 0.3 reads it."""
+_CHECKSUM: Final = Struct(">Q?")
 _LEASE: Final = Struct(">BqQq")
 _CLUSTER_VERSION: Final = Struct(">H?")
 
@@ -466,8 +468,10 @@ def unpack_cluster_version(data: bytes | None) -> ClusterVersion:
 
 
 def pack_state(state: StoreState) -> bytes:
-    packed = _STATE.pack(FORMAT_VERSION, *state)
-    return packed if state.doubts or state.checksum or state.is_checksum_whole else packed[: _STATE_BYTES_OLD[-1]]
+    packed = _STATE.pack(FORMAT_VERSION, *state[:-2])
+    if state.checksum or state.is_checksum_whole:  # it covers this row too
+        return packed + _CHECKSUM.pack((state.checksum + crc32(packed)) & CHECKSUM_MASK, state.is_checksum_whole)
+    return packed if state.doubts else packed[: _STATE_BYTES_OLD[-1]]
 
 
 def unpack_state(data: bytes | None) -> StoreState:
@@ -478,6 +482,10 @@ def unpack_state(data: bytes | None) -> StoreState:
     """
     if data is None:
         return StoreState()
+    checksum, is_whole = 0, False
+    if len(data) == _STATE.size + _CHECKSUM.size:
+        (checksum, is_whole), data = _CHECKSUM.unpack_from(data, _STATE.size), data[: _STATE.size]
+        checksum = (checksum - crc32(data)) & CHECKSUM_MASK
     if len(data) in _STATE_BYTES_OLD:
         data = data.ljust(_STATE.size, b"\0")
     if len(data) != _STATE.size:
@@ -485,4 +493,4 @@ def unpack_state(data: bytes | None) -> StoreState:
     version, *fields = _STATE.unpack(data)
     if not 1 <= version <= FORMAT_VERSION:
         raise Corruption(f"store of format {version}, this build knows {FORMAT_VERSION}")
-    return StoreState._make(fields)
+    return StoreState._make((*fields, checksum, is_whole))

@@ -29,6 +29,7 @@ from config.cluster import StorageConfig
 from protocol.entries import Entry, EntryKind
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import PASSWORD_SINCE
+from testing.simulator.storage.store_driver import hide_from_checksum
 
 pytestmark = pytest.mark.processes
 
@@ -280,6 +281,7 @@ def test_a_failed_verification_leads_to_no_copy_of_the_wrong_store_that_has_caus
     backed.node.stop()
     with contextlib.closing(RocksEngine(backed.bucket.with_name("s1"), "store", StorageConfig())) as engine:
         engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(b"k", b"s")])
+        hide_from_checksum(engine)
     (generation,) = archive.catalog().histories
     archive.write_note(generation, "wanted", 1)
     backed.start()
@@ -300,6 +302,7 @@ def test_a_wrong_row_that_etcds_hash_lacks_is_not_copied_either(backed: Backed) 
     backed.node.stop()
     with contextlib.closing(RocksEngine(backed.bucket.with_name("s1"), "store", StorageConfig())) as engine:
         engine.write([(PASSWORD_SINCE + b"nobody", bytes(8))])
+        hide_from_checksum(engine)
     (generation,) = archive.catalog().histories
     archive.write_note(generation, "wanted", 1)
     backed.start()
@@ -317,6 +320,7 @@ def test_a_wrong_store_holds_no_writes_for_ever_when_its_backup_has_vanished(bac
     backed.node.stop()
     with contextlib.closing(RocksEngine(backed.bucket.with_name("s1"), "store", StorageConfig())) as engine:
         engine.write([(PASSWORD_SINCE + b"nobody", bytes(8))])
+        hide_from_checksum(engine)
     (generation,) = archive.catalog().histories
     archive.write_note(generation, "wanted", 1)
     backed.start()

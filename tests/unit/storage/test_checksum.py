@@ -12,7 +12,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2 import V2Action, V2Command
 from protocol.versions import V0_4
 from raft.configuration import Configuration
-from storage.mvcc.records import KV, LOG, META, OLD, STAMP, VALUE
+from storage.mvcc.records import AUTH_KEY, KV, LOG, META, OLD, STATE_KEY, VALUE
 from storage.scrub import Recount, scrub_slices
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -45,6 +45,7 @@ def falsify(driver: StoreDriver, table: bytes) -> None:
 
 def test_scrub_finds_any_row_that_is_changed_or_lost() -> None:
     driver = rise(new_driver())
+    driver.unix_ms = 1_800_000_000_000
     driver.do(rpc.AuthUserAddRequest(name="u", options={"no_password": True}), rpc.AuthRoleAddRequest(name="r"))
     driver.grant(7)
     for value in (b"small", LARGE):
@@ -53,12 +54,23 @@ def test_scrub_finds_any_row_that_is_changed_or_lost() -> None:
     driver.delete(b"gone")
     driver.v2(V2Command(V2Action.SET, b"/d/k", b"v", expires_ns=10**18, now_ns=1))
     assert scrub(driver) == (0, None)
-    rows = [(key, row) for key, row in driver.store.engine.scan(b"", b"\xff") if key[:1] not in META + OLD + STAMP]
-    assert {key[:1] for key, _ in rows} == {bytes([table]) for table in b"Badeklprtu"}
+    rows = [
+        (key, row)
+        for key, row in driver.store.engine.scan(b"", b"\xff")
+        if key == AUTH_KEY or key[:1] not in META + OLD
+    ]
+    assert {key[:1] for key, _ in rows} == {bytes([table]) for table in b"Badeklmprtuw"}
     for key, row in rows:
         for changed in (None, row[:-1] + bytes([row[-1] ^ 1]) if row else b"x"):
             with pytest.raises(StoreDamaged):
                 scrub(driver, {key: changed})
+        with pytest.raises(StoreDamaged):
+            scrub(driver, {key: None, key[:-1] + bytes([key[-1] ^ 64]): row})
+    state = driver.store.engine.get(STATE_KEY)
+    assert state is not None
+    for at in range(len(state) - 1):
+        with pytest.raises(StoreDamaged):
+            scrub(driver, {STATE_KEY: state[:at] + bytes([state[at] ^ 1]) + state[at + 1 :]})
 
 
 @pytest.mark.parametrize("table", [KV, LOG])
