@@ -43,7 +43,7 @@ class Backlog:
         self.lacks_room = False
         """According to the last measurement."""
         self.copy_bytes = 0
-        """The size of the snapshot that is being received."""
+        """The size of the last snapshot that was offered, until one has arrived: the next attempt needs that too."""
         self._actor = actor
         self._needs: dict[MemberId, Need] = {}
         self._reading: set[MemberId] = set()
@@ -158,7 +158,7 @@ class Backlog:
         """Ask whether the disk has room for the backlog."""
         if self._measure_at is not None and core.now >= self._measure_at:
             self._measure_at = None
-            self._actor.emit(Send("wal", MeasureLog(copy_bytes=self.copy_bytes)))
+            self._actor.emit(Send("wal", MeasureLog(copy_bytes=self.copy_bytes * core.lacks_store)))
 
     def _on_measured(self, message: LogMeasured, core: Raft, now: Millis) -> None:
         # After a refusal the log still grows by what the memory holds.

@@ -259,7 +259,7 @@ class SnapshotScheduler:
     # --- received snapshots ------------------------------------------------------------------------
 
     def _end_receiving(self, now: Millis, *, succeeded: bool) -> None:
-        metrics, self._receive_metrics, self._backlog.copy_bytes = self._receive_metrics, None, 0
+        metrics, self._receive_metrics = self._receive_metrics, None
         if metrics is not None:
             metrics.ended(now, succeeded=succeeded)
 
@@ -337,6 +337,7 @@ class SnapshotScheduler:
             snapshot.report_position(core)
             return
         self.installing = core.is_unverified = True
+        self._backlog.copy_bytes = 0
         self._actor.metrics.gauge(INSTALLING_METRIC, 1)
         self._staged = message
         if mark is None:
