@@ -47,7 +47,7 @@ class Recovery:
         self._actor = actor
         self._addresses = addresses
         self._timelines = timelines
-        self._repairs = repairs
+        self._repairs, repairs.has_read_store = repairs, self.has_read_store
         self._store = store
         self._backup = backup
         self._plan: Moves = {}
@@ -209,9 +209,19 @@ class Recovery:
             return self._is_scrubbed[request.number]
         if len(self._addresses.planned) < 2 or core.version < V0_4 or self._is_damaged():
             return True
-        self._is_scrubbed[request.number] = False
-        self._actor.emit(Send("applier", ScrubStore()))
+        self._scrub(request.number)
         return False
+
+    def has_read_store(self, core: Raft) -> bool:
+        """Whether a scrub for a recovery has ended; otherwise ask for one. Without other members there was none."""
+        is_read = core.version < V0_4 or self._is_damaged() or any(self._is_scrubbed.values())
+        if not is_read:
+            self._scrub(0)
+        return is_read
+
+    def _scrub(self, number: int) -> None:
+        self._is_scrubbed[number] = False
+        self._actor.emit(Send("applier", ScrubStore()))
 
     def _on_scrubbed(self, message: StoreScrubbed, _core: Raft, _now: Millis) -> None:
         self._has_scrub_failed = message.has_failed

@@ -56,6 +56,8 @@ class Repairs:
     def __init__(self, actor: ActorEffects, is_contested: Callable[[], bool]) -> None:
         """`is_contested` is as `Timelines.is_contested`."""
         self._actor, self._is_contested = actor, is_contested
+        self.has_read_store: Callable[[Raft], bool] = lambda _core: True
+        """As `Recovery.has_read_store`."""
         self._waiting: dict[MemberId, Waiting] = {}
         self._replaced: list[tuple[Millis, tuple[str, ...]]] = []
         """When this member has replaced a member at these URLs. An emptied directory cannot count its own repairs."""
@@ -139,12 +141,11 @@ class Repairs:
         waits_for = _obstacle(core, member) if has_ticket else check
         if waits_for:
             return "wait", waits_for
-        if (
-            request.damage == Damage.REMOVED.value
-            and core.log.mark.index
-            and all(map(core.is_damaged, committed.voters))
-        ):
+        gives_up_store = request.damage == Damage.REMOVED.value and core.log.start.index > 0
+        if gives_up_store and all(map(core.is_damaged, committed.voters)):
             return "wait", "a person: no voter has a whole store to copy. Restore a backup, or force this member"
+        if gives_up_store and committed.voters == (core.member,) and not self.has_read_store(core):
+            return "wait", "a scrub of the only voter's store"
         disk = disk_verdict(committed, member, request, is_disposable=core.config.disposable_disks)
         if disk == "hold":
             return "wait", self._hold(core, member)

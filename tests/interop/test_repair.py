@@ -435,6 +435,20 @@ def test_copy_that_its_only_witness_contradicts_after_a_recovery_waits_for_a_per
 
 
 @pytest.mark.long
+def test_member_that_returns_after_a_recovery_keeps_its_data_until_the_survivor_is_scrubbed(tmp_path: Path) -> None:
+    with cluster(tmp_path, *RARE_CHECKS) as members:
+        survivor, *others = members
+        lead_with_a_wrong_value(survivor, members, is_hidden=False)
+        for member in others:
+            member.stop()
+        recover = [ACTD, "recover", survivor.data, "--wait-s=1", "--yes"]
+        wait_until(lambda: subprocess.run(recover, capture_output=True, check=False).returncode == 0, START_S)
+        others[0].start()
+        assert (survivor.await_end(), "shows that a row has changed" in survivor.log) == (1, True)
+        assert not list(others[0].data.glob("damaged.*"))
+
+
+@pytest.mark.long
 def test_wrong_value_is_not_copied_into_the_backup(tmp_path: Path) -> None:
     url = (tmp_path / "bucket").as_uri()
     with cluster(tmp_path, *RARE_CHECKS, f"--backup-url={url}") as members:
