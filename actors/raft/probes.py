@@ -79,7 +79,7 @@ class PeerProbes:
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
         self.on_marks: Callable[[Raft, MemberId, peer.DurablePingReply], None] = lambda _core, _member, _reply: None
-        self.vanished: Callable[[Raft], tuple[Sighting, ...]] = lambda _core: ()
+        self.sightings: Callable[[], tuple[Sighting, ...]] = tuple
         """Gets what each reply says of its sender's directory."""
         self.has_marks: bool | None = None
         self.claims = Claims(actor)
@@ -312,7 +312,7 @@ class PeerProbes:
             fitness=self._fitness(core, now),
             committed=LogPosition(core.log.term_at(index) or Term(0), index),
             has_marks=self.has_marks,
-            vanished=self.vanished(core),
+            sightings=tuple([each for each in self.sightings() if each.keeper != sender]),
         )
 
 

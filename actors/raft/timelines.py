@@ -109,7 +109,7 @@ class Timelines:
         self._highest_ms = highest_ms
         self._actor = actor
         self._addresses = addresses
-        self._probes, probes.on_marks, probes.vanished = probes, self._on_marks, self._surely_vanished
+        self._probes, probes.on_marks, probes.sightings = probes, self._on_marks, lambda: self.memory.sightings
         self._random_bits = random_bits
         self.memory = actor.identity.memory
         self.own = self.memory.timeline
@@ -488,8 +488,10 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        if is_proven:
-            self._note_sight(core, rival, report.peer_urls, has_writes=rival.may_have_writes)
+        if is_proven:  # a member's node that has started without its flags names other URLs than those that we call
+            called = [url for each in records.values() if each.name == report.name for url in each.peer_urls]
+            urls = (*report.peer_urls, *called) if is_foreign and is_vouched else report.peer_urls
+            self._note_sight(core, rival, urls, has_writes=rival.may_have_writes)
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
@@ -551,10 +553,12 @@ class Timelines:
             self._probes.claims.on_other_history(core, sender)
 
     def _on_marks(self, core: Raft, member: MemberId, reply: peer.DurablePingReply) -> None:
-        memory = after_hearsay(self.memory, reply.vanished if reply.has_leader and reply.shares_leader else ())
+        memory = after_hearsay(self.memory, reply.sightings if reply.has_leader and reply.shares_leader else ())
         for keeper, has_marks in ((member, reply.has_marks), (core.member, self._probes.has_marks)):
             if has_marks is not None:
-                memory = after_ping(memory, core.configuration, keeper, has_marks=has_marks)
+                memory = after_ping(
+                    memory, core.configuration, keeper, has_marks=has_marks, is_own=keeper == core.member
+                )
         self._remember(memory)
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
@@ -881,11 +885,6 @@ class Timelines:
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
         heard = [*self.rivals, self.own] if core.now < self._diverged_until else self.rivals
         return vanished(self.memory, core.configuration, heard, are_leavers_heard=core.now < self._leaving_until)
-
-    def _surely_vanished(self, core: Raft) -> tuple[Sighting, ...]:
-        """After a start this member has not heard anybody yet."""
-        has_listened = core.now - self._started_at > RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
-        return self.vanished(core) if has_listened and self.memory.sightings else ()
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self._remember(after_request(self.memory, core.configuration, request))

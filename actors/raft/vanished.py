@@ -50,8 +50,10 @@ def after_report(memory: Memory, report: TimelineReport, urls: tuple[str, ...], 
     return memory._replace(sightings=tuple(map(updated, memory.sightings)))
 
 
-def after_ping(memory: Memory, table: Configuration, member: MemberId, *, has_marks: bool) -> Memory:
-    """Return `memory` after a member has told whether its directory has marked data."""
+def after_ping(
+    memory: Memory, table: Configuration, member: MemberId, *, has_marks: bool, is_own: bool = False
+) -> Memory:
+    """Return `memory` after a member has told whether its directory has marked data. Only the others note that."""
     urls = table.members[member].peer_urls if member in table.members else ()
     memory = without(memory, [each for each in memory.sightings if each.is_leaving and each.peer_url in urls])
     if not has_marks:
@@ -60,11 +62,11 @@ def after_ping(memory: Memory, table: Configuration, member: MemberId, *, has_ma
         return memory
     # A repair has given it this id, and has kept what was seen there before.
     kept = [at for at in memory.sightings if at.peer_url in urls and (at.keeper or at.timeline == memory.timeline)]
-    return _with(without(memory, kept), [Sighting(memory.timeline, url, member) for url in urls[:1]])
+    return _with(without(memory, kept), [Sighting(memory.timeline, url, member) for url in urls[:1] if not is_own])
 
 
 def after_hearsay(memory: Memory, told: Collection[Sighting]) -> Memory:
-    """Return `memory` after a member has told what it reports as vanished."""
+    """Return `memory` after a member has told its sightings."""
     known = {_key(each) for each in (*memory.sightings, *memory.settled)}
     return _with(memory, [each for each in told if _key(each) not in known])
 
@@ -92,8 +94,9 @@ def after_request(memory: Memory, table: Configuration, request: RepairRequest) 
     is_lost = request.damage in (Damage.EMPTY.value, Damage.OUTDATED.value)
 
     def updated(each: Sighting) -> Sighting:
-        is_meant = each.peer_url in request.peer_urls and not each.keeper and (is_leaving or is_lost)
-        return each._replace(is_leaving=is_leaving and not each.is_hidden) if is_meant else each
+        is_meant = each.keeper == request.member if each.keeper else is_leaving and not each.is_hidden
+        is_there = each.peer_url in request.peer_urls
+        return each._replace(is_leaving=not is_lost) if is_there and (is_meant or is_lost) else each
 
     memory = memory._replace(sightings=tuple(map(updated, memory.sightings)))
     return without(memory, [each for each in memory.sightings if each.is_leaving and table.version < V0_4])

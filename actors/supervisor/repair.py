@@ -92,7 +92,20 @@ ONLY_OTHER_TIMELINE: Final = (
 
 
 class Repair:
-    """One attempt to repair a node: its question, the answers so far, and the steps on its disk."""
+    """One attempt to repair a node: its question, the answers so far, and the steps on its disk.
+
+    Args:
+        damaged: why it asks.
+        old: its identity; zeros if it has none.
+        store: a new id for its data directory.
+        peer_urls: its own.
+        contacts: those of the members that its flags and its directory name.
+        history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
+        leaves: the timeline of its data, if that is whole but of another one than that.
+        awaits_add: as in `Departure`.
+        voters: the other voters in its log, if they are known.
+        name: its own. Without data it takes only the place of a member with that name.
+    """
 
     def __init__(
         self,
@@ -108,20 +121,6 @@ class Repair:
         voters: Iterable[int] = (),
         name: str = "",
     ) -> None:
-        """Create the question of a node.
-
-        Args:
-            damaged: why it asks.
-            old: its identity; zeros if it has none.
-            store: a new id for its data directory.
-            peer_urls: its own.
-            contacts: those of the members that its flags and its directory name.
-            history: the cluster that they name, and the timeline that may repair it; NO_TIMELINE if it has no data.
-            leaves: the timeline of its data, if that is whole but of another one than that.
-            awaits_add: as in `Departure`.
-            voters: the other voters in its log, if they are known.
-            name: its own. Without data it takes only the place of a member with that name.
-        """
         self.damaged = damaged
         self.store = store
         self.contacts: list[str] = []
@@ -133,6 +132,8 @@ class Repair:
         """The new identity, once the repair is granted."""
         self.strangers: dict[str, TimelineId] = {}
         """The other histories with writes that have called it from its members' addresses."""
+        self.on_strangers: Callable[[], None] = lambda: None
+        """Is called when those can have changed."""
         self.on_removed: Callable[[], None] = lambda: None
         """Is called before the node ends because an operator has removed its member."""
         self.gives_way_to_backup: list[tuple[str, ...]] | None = None
@@ -255,6 +256,7 @@ class Repair:
     def _on_other_request(self, request: peer.RepairRequest) -> None:
         if request.damage == Damage.REMOVED.value:  # it leaves that history, and marks its writes
             self.strangers = {url: each for url, each in self.strangers.items() if url not in request.peer_urls}
+            self.on_strangers()
         if self.gives_way_to_backup and request.damage == Damage.EMPTY.value:
             asking = set(request.peer_urls)
             self.gives_way_to_backup = [urls for urls in self.gives_way_to_backup if asking.isdisjoint(urls)]
@@ -278,6 +280,7 @@ class Repair:
         writes = dict(report.writes).get(self._timeline)
         if self._is_stranger(report) and self._leaves is None and writes and (writes.number or writes.cut):
             self.strangers |= {url: report.timeline for url in report.peer_urls if url in self.contacts}
+            self.on_strangers()
         if report.ticket and report.called[1] and self._leaves is None and is_other:
             self._stranger = report
             self.waits_for = ONLY_OTHER_TIMELINE if self.predates_timelines else self.waits_for
@@ -366,12 +369,14 @@ class Repair:
             return earlier
         return Unshared(after, self._old_store, unix_s, str(self.damaged))
 
+    def with_strangers(self, memory: Memory) -> Memory:
+        seen = [Sighting(timeline, url) for url, timeline in self.strangers.items()]
+        return memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
+
     def memory_after(self, memory: Memory) -> Memory:
         """Return what the node remembers with its new identity."""
         assert self.joined is not None, "the repair was granted"
-        seen = [Sighting(timeline, url) for url, timeline in self.strangers.items()]
-        memory = memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
-        return memory.anew(self.joined.timeline, self.damaged.damage)
+        return self.with_strangers(memory).anew(self.joined.timeline, self.damaged.damage)
 
     def set_aside(self, disk: Disk, unix_s: int, *, supersedes: bool) -> RepairStory:
         """Move the old data aside as `move_aside` does, and note the repair. The caller then stores the new identity.

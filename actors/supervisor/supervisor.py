@@ -320,6 +320,9 @@ class Supervisor:
         tls = self._peer_tls()
 
         def ask() -> bytes:
+            if directory.store != NO_STORE:  # the wait can outlast this start
+                before = directory.memory
+                repair.on_strangers = lambda: directory.remember(repair.with_strangers(before))
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
             ask_for_repair(repair, node.peer_listeners, tls, report)
             joined = repair.joined.pack().decode() if repair.joined is not None else ""

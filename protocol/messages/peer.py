@@ -318,8 +318,8 @@ class DurablePingReply(PingReply):
     """Its last committed entry. Unlike `durable`, it is also told to a member that has not answered yet."""
     has_marks: bool | None = None
     """As in `MarksChanged`; None until it knows."""
-    vanished: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)] = ()
-    """The writes that it reports as vanished. The finding must outlast the disk of any member."""
+    sightings: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)] = ()
+    """As in its `Memory`. They must outlast the disk of any member, and a rollout can be faster than the finding."""
 
 
 class ApplierBehind(Message):

@@ -44,6 +44,14 @@ def test_marks_of_a_replaced_member(answers: tuple[bool | None, ...], damage: Da
     assert [each.peer_url for each in vanished(timelines.memory, later, ())] == list(urls) * is_reported
 
 
+def test_successor_without_marks_ends_those_that_were_dismissed_while_it_was_stopped() -> None:
+    table = replace(raft_of(pinging_driver()).configuration, version=V0_4)
+    urls = table.members[N3].peer_urls
+    memory = Memory(FOUNDED.id, sightings=(Sighting(FOUNDED.id, urls[0], MemberId(99)),))
+    request = peer.RepairRequest(peer_urls=urls, member=99, damage="log", store=StoreId(99), ticket=b"")
+    assert not after_ping(after_request(memory, table, request), table, N3, has_marks=False).sightings
+
+
 def test_successor_with_marks_ends_what_was_seen_at_all_its_addresses() -> None:
     table = raft_of(pinging_driver()).configuration
     urls = ("http://n3:2380", "http://n3:2381")
@@ -135,7 +143,7 @@ def test_finding_of_a_member_is_taken_over_until_a_person_ends_it(*, shares_lead
     driver = pinging_driver()
     core, timelines, seen = raft_of(driver), driver.actor.timelines, Sighting(RECOVERED.id, "http://n9:2380")
     facts = {"sent_at": driver.now, "unix_ms": 0, "has_leader": True, "shares_leader": shares_leader}
-    reply = peer.DurablePingReply(durable=LOG_START, asker=LOG_START, vanished=(seen,), **facts)
+    reply = peer.DurablePingReply(durable=LOG_START, asker=LOG_START, sightings=(seen,), **facts)
     driver.turn(reply, sender=N3)
     assert timelines.vanished(core) == (seen,) * shares_leader
     timelines.on_chosen(core, timelines.own, driver.now)
