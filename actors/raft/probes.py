@@ -79,8 +79,8 @@ class PeerProbes:
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
         self.on_marks: Callable[[Raft, MemberId, peer.DurablePingReply], None] = lambda _core, _member, _reply: None
-        self.sightings: Callable[[], tuple[Sighting, ...]] = tuple
         """Gets what each reply says of its sender's directory."""
+        self.sightings: Callable[[], tuple[Sighting, ...]] = tuple
         self.has_marks: bool | None = None
         self.claims = Claims(actor)
         self._links: dict[MemberId, _Link] = {}

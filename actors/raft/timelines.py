@@ -735,9 +735,8 @@ class Timelines:
             if _has_leader(core) and (rival.is_removed or rival.successor(self.own) is not None):
                 self.note_met(timeline)
             evidence = self._evidence(core, rival, now)
-            if (
-                verdict := decide(evidence)
-            ) is Verdict.LEAVE:  # silence must not make this timeline the right one again
+            verdict = decide(evidence)
+            if verdict is Verdict.LEAVE:  # silence must not make this timeline the right one again
                 self._remember(self.memory._replace(superseded_by=timeline, has_left=True))
             if self._act(core, rival, verdict, Damage.EMPTY if evidence.is_newborn else Damage.REMOVED):
                 return
