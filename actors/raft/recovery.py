@@ -47,7 +47,7 @@ class Recovery:
         self._actor = actor
         self._addresses = addresses
         self._timelines = timelines
-        self._repairs, repairs.has_read_store = repairs, self.has_read_store
+        self._repairs, repairs.doubt_about_store = repairs, self.doubt_about_store
         self._store = store
         self._backup = backup
         self._plan: Moves = {}
@@ -212,12 +212,17 @@ class Recovery:
         self._scrub(request.number)
         return False
 
-    def has_read_store(self, core: Raft) -> bool:
-        """Whether a scrub for a recovery has ended; otherwise ask for one. Without other members there was none."""
-        is_read = core.version < V0_4 or self._is_damaged() or any(self._is_scrubbed.values())
-        if not is_read:
-            self._scrub(0)
-        return is_read
+    def doubt_about_store(self, core: Raft) -> str:
+        """Return what a member waits for before it gives up its store for this one; "" if a scrub has found it whole.
+
+        Without other members the recovery has had no scrub, so this asks for one.
+        """
+        if self._has_scrub_failed:
+            return "a person: the scrub of the only voter's store has failed (see its log); a restart repeats that"
+        if core.version < V0_4 or any(self._is_scrubbed.values()):
+            return ""
+        self._scrub(0)
+        return "a scrub of the only voter's store"
 
     def _scrub(self, number: int) -> None:
         self._is_scrubbed[number] = False

@@ -56,8 +56,8 @@ class Repairs:
     def __init__(self, actor: ActorEffects, is_contested: Callable[[], bool]) -> None:
         """`is_contested` is as `Timelines.is_contested`."""
         self._actor, self._is_contested = actor, is_contested
-        self.has_read_store: Callable[[Raft], bool] = lambda _core: True
-        """As `Recovery.has_read_store`."""
+        self.doubt_about_store: Callable[[Raft], str] = lambda _core: ""
+        """As `Recovery.doubt_about_store`."""
         self._waiting: dict[MemberId, Waiting] = {}
         self._replaced: list[tuple[Millis, tuple[str, ...]]] = []
         """When this member has replaced a member at these URLs. An emptied directory cannot count its own repairs."""
@@ -144,8 +144,8 @@ class Repairs:
         gives_up_store = request.damage == Damage.REMOVED.value and core.log.start.index > 0
         if gives_up_store and all(map(core.is_damaged, committed.voters)):
             return "wait", "a person: no voter has a whole store to copy. Restore a backup, or force this member"
-        if gives_up_store and committed.voters == (core.member,) and not self.has_read_store(core):
-            return "wait", "a scrub of the only voter's store"
+        if gives_up_store and committed.voters == (core.member,) and (doubt := self.doubt_about_store(core)):
+            return "wait", doubt
         disk = disk_verdict(committed, member, request, is_disposable=core.config.disposable_disks)
         if disk == "hold":
             return "wait", self._hold(core, member)

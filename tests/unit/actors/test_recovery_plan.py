@@ -58,6 +58,15 @@ def test_survivor_awaits_a_member_where_it_has_answered_unless_an_original_can_g
     assert awaited == {N2: (f"http://{host}:2380",), N3: ("http://n3:2380",)}
 
 
+@pytest.mark.parametrize(("has_failed", "doubt"), [(False, ""), (True, "a person")])
+def test_members_wait_for_a_scrub_of_the_survivor_that_finds_it_whole(doubt: str, *, has_failed: bool) -> None:
+    driver = bound_driver()
+    assert driver.actor.recovery.doubt_about_store(raft_of(driver)).startswith("a scrub")
+    driver.turn(StoreScrubbed(has_failed=has_failed))
+    assert driver.actor.recovery.doubt_about_store(raft_of(driver)).partition(":")[0] == doubt
+    assert len(driver.sent(ScrubStore, "applier")) == 1
+
+
 @pytest.mark.parametrize("departure", [Departure(TimelineId(2), (), None), Departure(TimelineId(1), (), 0)])
 def test_each_start_decides_anew_whether_to_leave_a_timeline_or_own_writes(departure: Departure) -> None:
     assert not outlasts_restart(Damage.REMOVED, departure, TimelineId(1))
