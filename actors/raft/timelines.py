@@ -23,7 +23,16 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_sil
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import after_hearsay, after_ping, after_report, after_request, after_sight, vanished, without
+from actors.raft.vanished import (
+    after_hearsay,
+    after_ping,
+    after_report,
+    after_request,
+    after_sight,
+    places_of,
+    vanished,
+    without,
+)
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -488,9 +497,8 @@ class Timelines:
         rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        if is_proven:  # a member's node that has started without its flags names other URLs than those that we call
-            called = [url for each in records.values() if each.name == report.name for url in each.peer_urls]
-            urls = (*report.peer_urls, *called) if is_foreign and is_vouched else report.peer_urls
+        if is_proven:
+            urls = places_of(report, core.configuration, is_vouched=is_vouched)
             self._note_sight(core, rival, urls, has_writes=rival.may_have_writes)
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])

@@ -19,6 +19,15 @@ from protocol.versions import V0_4
 from raft.configuration import Configuration
 
 
+def places_of(report: TimelineReport, table: Configuration, *, is_vouched: bool) -> tuple[str, ...]:
+    """Return where a rival is. One that `is_vouched` has got our call at a member's address, whatever URLs it names."""
+    records = (table.members | table.awaited()).values()
+    if not is_vouched or any(set(each.peer_urls) & set(report.peer_urls) for each in records):
+        return report.peer_urls
+    named = [each for each in records if each.name == report.name] or records
+    return tuple([url for each in named for url in each.peer_urls])
+
+
 def after_sight(
     memory: Memory, table: Configuration, timeline: TimelineId, urls: tuple[str, ...], commit: int = 0
 ) -> Memory:

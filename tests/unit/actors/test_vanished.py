@@ -9,7 +9,7 @@ from test_peer_admission import raft_of
 from test_probes import pinging_driver
 from test_raft import N2, N3
 
-from actors.raft.vanished import after_ping, after_report, after_request, after_sight, vanished
+from actors.raft.vanished import after_ping, after_report, after_request, after_sight, places_of, vanished
 from protocol.damage import Damage
 from protocol.entries import LOG_START, LogPosition
 from protocol.messages import peer
@@ -50,6 +50,23 @@ def test_successor_without_marks_ends_those_that_were_dismissed_while_it_was_sto
     memory = Memory(FOUNDED.id, sightings=(Sighting(FOUNDED.id, urls[0], MemberId(99)),))
     request = peer.RepairRequest(peer_urls=urls, member=99, damage="log", store=StoreId(99), ticket=b"")
     assert not after_ping(after_request(memory, table, request), table, N3, has_marks=False).sightings
+
+
+@pytest.mark.parametrize(
+    ("name", "host", "is_vouched", "places"),
+    [
+        ("n2", "n3", True, "n3"),
+        ("n3", "alias", True, "n3"),
+        ("n3", "alias", False, "alias"),
+        ("x", "x", True, "n1 n2 n3"),
+    ],
+)
+def test_rival_that_has_got_a_call_is_at_a_members_address(
+    name: str, host: str, places: str, *, is_vouched: bool
+) -> None:
+    theirs = peer.BLANK_REPORT.model_copy(update={"name": name, "peer_urls": (f"http://{host}:2380",)})
+    found = places_of(theirs, raft_of(pinging_driver()).configuration, is_vouched=is_vouched)
+    assert found == tuple(f"http://{each}:2380" for each in places.split())
 
 
 def test_successor_with_marks_ends_what_was_seen_at_all_its_addresses() -> None:
