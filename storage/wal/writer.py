@@ -35,7 +35,7 @@ PARTIAL_DIR: Final = "wal.partial"
 """Directory where the first segment is made; renamed to `wal/` when it is durable."""
 ZEROS_AHEAD_BYTES: Final = 256 * 1024
 SCRUB_SLICE_BYTES: Final = 256 * 1024
-DROPPED_BYTES_MAX: Final = 256 << 20
+DROPPED_BYTES_MAX = 256 << 20
 """Segments that are deleted at once. Writes wait meanwhile, and a cut can free gigabytes."""
 _ZEROS: Final = bytes(ZEROS_AHEAD_BYTES)
 _SEAL_BYTES: Final = len(pack_frame(SEAL, 0, 0, 0)[0])
