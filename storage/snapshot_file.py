@@ -35,7 +35,7 @@ from storage.auth.store import auth_state_of
 from storage.bbolt import BoltFile, BoltWriter, Bucket, bytes_needed
 from storage.engine.engine import Engine
 from storage.leases import LEASE_COST_BYTES
-from storage.mvcc.checksum import row_checksum, unversioned_checksum, version_checksum
+from storage.mvcc.checksum import old_version_checksum, row_checksum, unversioned_checksum, version_checksum
 from storage.mvcc.encoding import tombstone_frame
 from storage.mvcc.records import (
     ATTACHMENT,
@@ -374,6 +374,7 @@ class StoreBuilder:
             previous_main, previous_sub = version.main, version.sub
             old_lease = lease_of(before)
             changes[old_key(pair.key, previous_main, previous_sub)] = pack_old_version(PUT, main)
+            self._checksum += old_version_checksum(pair.key, previous_main, previous_sub, main)
             if old_lease:
                 changes[attachment_key(old_lease, pair.key)] = None
         is_tombstone = len(revision) > _REVISION.size
@@ -381,6 +382,7 @@ class StoreBuilder:
             frame = tombstone_frame(pair.key, varint(main))
             record = frame + pack_trailer(TOMBSTONE, main, sub, previous_main, previous_sub)
             changes[old_key(pair.key, main, sub)] = pack_old_version(TOMBSTONE, 0)
+            self._checksum += old_version_checksum(pair.key, main, sub, 0)
             self._keys -= before is not None
         else:
             record = b"\x12" + varint(len(value)) + value + pack_trailer(PUT, main, sub, previous_main, previous_sub)

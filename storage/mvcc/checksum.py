@@ -3,8 +3,8 @@
 RocksDB's checksums begin when a block is made, so they pass a row that memory or a merge has changed or lost. This one
 begins when an entry is applied, and needs no other member to show such a row. A row that is replaced is subtracted as
 it is read, so an error stays in the sum after its row is gone: later writes can have been made from it.
-It covers the versions of keys with their times, leases, all of authentication, the rows of v2, and the state in which
-it is stored. Hash checks compare the rest: what is made from those, alarms, and the notes about clocks and batches.
+It covers the versions of keys with their index and times, leases, authentication, the rows of v2, and the state that
+has it. Hash checks compare the rest: the counts of keys, alarms, and the notes about clocks and batches.
 """
 
 from typing import Final
@@ -17,14 +17,19 @@ from storage.mvcc.records import (
     KV,
     LEASE,
     LOG,
+    OLD,
     PASSWORD_SINCE,
+    PUT,
     ROLE,
     STAMP,
     STUB,
+    TOMBSTONE,
     USER,
     VALUE,
     log_key_parts,
     main_and_sub,
+    old_key,
+    pack_old_version,
     record_key,
 )
 from storage.mvcc.values import stub_of
@@ -42,12 +47,17 @@ def row_checksum(key: bytes, row: bytes) -> int:
     if table in (LOG, VALUE):
         is_in_place = key == log_key_parts(table, *main_and_sub(row))
         return crc32(row if table == LOG else stub_of(row)) * is_in_place
-    return crc32(row, crc32(key)) if key.startswith(_UNVERSIONED) else 0
+    return crc32(row, crc32(key)) if table == OLD or key.startswith(_UNVERSIONED) else 0
 
 
 def version_checksum(row: bytes) -> int:
     """Return what a row of the history adds, with its large value."""
     return crc32(row) * (2 if row[0] == STUB else 1)
+
+
+def old_version_checksum(key: bytes, main: int, sub: int, superseded_by: int) -> int:
+    """Return what the row of a version in the table of old ones adds. Nothing supersedes a tombstone."""
+    return crc32(old_key(key, main, sub) + pack_old_version(PUT if superseded_by else TOMBSTONE, superseded_by))
 
 
 def unversioned_checksum(engine: Engine, changes: dict[bytes, bytes | None]) -> int:

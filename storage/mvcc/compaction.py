@@ -15,7 +15,7 @@ from protocol.errors import ClientError, ErrorCode
 from protocol.types import Revision
 from storage.engine.engine import Engine, SliceBudget, row_cost
 from storage.hash import COMPACTED_CHANGES_KEY, compacted_changes
-from storage.mvcc.checksum import version_checksum
+from storage.mvcc.checksum import old_version_checksum, version_checksum
 from storage.mvcc.key_count import compaction_bytes
 from storage.mvcc.records import (
     STUB,
@@ -109,13 +109,14 @@ def compaction_slice(engine: Engine, cursor: int, target: int, rows: int, needed
                 freed_bytes += record_bytes(dropped) + LOG_KEY_BYTES
                 freed_revisions += 1
                 checksum += version_checksum(dropped)
+                checksum += old_version_checksum(key, version.previous_main, version.previous_sub, main)
         if is_tombstone:
             changes[row_key] = None
             changes[old_key(key, main, sub)] = None
             history_bytes += compaction_bytes(key)
             freed_bytes += len(record) + LOG_KEY_BYTES
             freed_revisions += 1
-            checksum += version_checksum(record)
+            checksum += version_checksum(record) + old_version_checksum(key, main, sub, 0)
     if hashed is not None:
         changes[COMPACTED_CHANGES_KEY] = hashed.pack()
     freed_bytes += delete_events(engine, changes, cursor, min(next_cursor, target))

@@ -18,6 +18,7 @@ from protocol.protobuf.rpc_pb2 import DeleteRangeRequest, PutRequest
 from protocol.types import Revision
 from protocol.varint import varint
 from storage.engine.engine import Engine, SliceBudget
+from storage.mvcc.checksum import old_version_checksum
 from storage.mvcc.encoding import key_value_frame, mod_revision_field, tombstone_frame, value_and_lease_fields
 from storage.mvcc.history import replaced_pair
 from storage.mvcc.key_count import KeyCount, compaction_bytes
@@ -155,7 +156,9 @@ class KeyWriter:
             version += 1
             self.keys.history_bytes += compaction_bytes(key)
             packed_trailer = pack_trailer(PUT, main, sub, previous_main, previous_sub)
-            changes[old_key(key, previous_main, previous_sub)] = pack_old_version(PUT, main)
+            old = old_key(key, previous_main, previous_sub)
+            changes[old] = superseded = pack_old_version(PUT, main)
+            old_crc -= crc32(old + superseded)
             if old_lease and old_lease != lease:
                 changes[attachment_key(old_lease, key)] = None
         record = key_value_frame(key_field, create, self._mod_field, version, value_field) + packed_trailer
@@ -169,7 +172,7 @@ class KeyWriter:
             changes[attachment_key(lease, key)] = b""
         crc = crc32(record)
         self._recent_versions[key] = (create, version, main, sub, lease, crc)
-        self.checksum += 2 * crc - old_crc  # as `row_checksum`, for both rows
+        self.checksum += 2 * crc - old_crc  # as `row_checksum`, for all its rows
         self.size_in_use += size + LOG_KEY_BYTES
         self.put_bytes += size
         self.sub = sub + 1
@@ -191,7 +194,8 @@ class KeyWriter:
         self._older_versions.pop(key, None)  # a key can be in both, and the older one would bring it back
         self.keys.discard(key)
         self.size_in_use += len(tombstone) + LOG_KEY_BYTES
-        self.checksum += crc32(tombstone) - crc32(record)
+        self.checksum += crc32(tombstone) - crc32(record) + old_version_checksum(key, main, sub, self.main)
+        self.checksum += old_version_checksum(key, self.main, self.sub, 0)
         self.sub += 1
         self.count_pending(DELETION_BYTES + 5 * len(key))
 

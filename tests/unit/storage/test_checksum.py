@@ -12,7 +12,7 @@ from protocol.protobuf import rpc_pb2 as rpc
 from protocol.v2 import V2Action, V2Command
 from protocol.versions import V0_4
 from raft.configuration import Configuration
-from storage.mvcc.records import AUTH_KEY, KV, LOG, META, OLD, STATE_KEY, VALUE
+from storage.mvcc.records import AUTH_KEY, KV, LOG, META, STATE_KEY, VALUE
 from storage.scrub import Recount, scrub_slices
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -54,12 +54,8 @@ def test_scrub_finds_any_row_that_is_changed_or_lost() -> None:
     driver.delete(b"gone")
     driver.v2(V2Command(V2Action.SET, b"/d/k", b"v", expires_ns=10**18, now_ns=1))
     assert scrub(driver) == (0, None)
-    rows = [
-        (key, row)
-        for key, row in driver.store.engine.scan(b"", b"\xff")
-        if key == AUTH_KEY or key[:1] not in META + OLD
-    ]
-    assert {key[:1] for key, _ in rows} == {bytes([table]) for table in b"Badeklmprtuw"}
+    rows = [(key, row) for key, row in driver.store.engine.scan(b"", b"\xff") if key == AUTH_KEY or key[:1] != META]
+    assert {key[:1] for key, _ in rows} == {bytes([table]) for table in b"Badeklmprtuvw"}
     for key, row in rows:
         for changed in (None, row[:-1] + bytes([row[-1] ^ 1]) if row else b"x"):
             with pytest.raises(StoreDamaged):
