@@ -10,8 +10,9 @@ import typer
 
 from actd.endpoints import default_directory
 from actors.supervisor import control
-from actors.supervisor.data_dir import IDENTITY_FILE, NESTED_DIR
+from actors.supervisor.data_dir import IDENTITY_FILE
 from actors.supervisor.link import SupervisorGone, SupervisorLink
+from actors.supervisor.member_note import NESTED_DIR
 from commands.pki.directory import NodeDirectory
 from protocol.errors import ConfigError, NodeError
 from protocol.files import exists

@@ -27,13 +27,13 @@ import typer
 from actors.supervisor.data_dir import (
     IDENTITY_FILE,
     LOCK_FILE,
-    MEMBER_PATH,
     NODE_FILE_NAMES,
     PRIVATE_UMASK,
     RESTORING_DIR,
     TIMELINE_FILE,
     DataDirectory,
 )
+from actors.supervisor.member_note import MEMBER_PATH
 from actors.supervisor.presence import has_presence
 from backup.archive import THREADS, Archive
 from backup.bucket import BucketFailed, BucketFull, open_bucket

@@ -15,6 +15,7 @@ from commands.command import Command
 from commands.local_node import ASK_INTERVAL_S, DataDir, Node, States, connected, table_of
 from protocol.errors import ConfigError, NodeError
 from protocol.messages.recovery import JOINING, ChooseTimeline, Circumstances, RivalView
+from protocol.sightings import Run
 from protocol.timeline import Origin, TimelineId, timeline_text
 from protocol.versions import V0_4
 
@@ -65,13 +66,14 @@ def keep(
         states = node.survey(SURVEY_S)
         print_timelines(node.circumstances)
         rival = rival_for(node.circumstances, timeline)
+        shown = tuple(each.run for each in node.circumstances.vanished if rival is None)
         typer.echo(plan_text(rival, states))
         if not yes and not (sys.stdin.isatty() and typer.confirm("Apply this plan?")):
             typer.echo("Nothing was changed." + ("" if sys.stdin.isatty() else " To apply the plan, add --yes."))
             raise typer.Exit(1)
         node.survey(SURVEY_S)
         rival_for(node.circumstances, timeline)  # it can have given up while the question was open
-        choose(node, TimelineId(int(timeline, 16)), states, is_leaving=rival is not None)
+        choose(node, TimelineId(int(timeline, 16)), states, shown, is_leaving=rival is not None)
     if rival is not None:
         typer.echo("They are joining it; `actdctl doctor` follows them.")
         typer.echo("Restart programs that remember revisions of this side, such as kube-apiserver.")
@@ -90,7 +92,7 @@ def rival_for(known: Circumstances, timeline: str) -> RivalView | None:
     rival = next((each for each in known.rivals if each.timeline == timeline), None)
     if rival is None and timeline != timeline_text(known.lineage[-1].id):
         raise ConfigError(f"this member does not hear a timeline {timeline!r}; give one of those above")
-    if rival is None and not (is_undecided(known) or known.is_contested):
+    if rival is None and not (known.is_withdrawn or known.vanished or known.is_contested):
         raise NodeError("this is the timeline of this member; run the command on a member of the other cluster")
     if rival is not None and rival.foreign_cluster:
         raise NodeError(f"no repair leads to cluster {rival.foreign_cluster}; {JOINING}")
@@ -117,12 +119,10 @@ def plan_text(rival: RivalView | None, states: States) -> str:
     )
 
 
-def is_undecided(known: Circumstances) -> bool:
-    return known.is_withdrawn or bool(known.vanished)
-
-
-def choose(node: Node, timeline: TimelineId, states: States, *, is_leaving: bool) -> None:
+def choose(node: Node, timeline: TimelineId, states: States, ended: tuple[Run, ...], *, is_leaving: bool) -> None:
     """Tell the members of `states`, and the node itself last. Each that leaves must be heard to ask for its repair.
+
+    Of the vanished histories, only those in `ended` end: the plan has shown them.
 
     Raises:
         NodeError: some do not follow.
@@ -141,9 +141,12 @@ def choose(node: Node, timeline: TimelineId, states: States, *, is_leaving: bool
             raise NodeError(
                 f"nothing shows that {names} have left, so this member stays; see their logs, and repeat this"
             )
-    node.confirmed = ChooseTimeline(timeline=timeline, here=True, members=tuple(states))
-    while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0] and (leaving or is_undecided(node.circumstances)):
-        if leaving and node.circumstances.lineage[-1].id == timeline:
+    node.confirmed = ChooseTimeline(timeline=timeline, here=True, members=tuple(states), ended=ended)
+    while node.poll(5 * ASK_INTERVAL_S, lambda _states: False)[0]:
+        known = node.circumstances
+        if not (leaving or known.is_withdrawn or any(each.run in ended for each in known.vanished)):
+            return
+        if leaving and known.lineage[-1].id == timeline:
             return  # its repair can be so quick that it is never found silent
         if time.monotonic() > until + CHOICE_TIMEOUT_S:
             raise NodeError("this member does not confirm the choice, so its outcome is unknown; see its log")

@@ -1,15 +1,14 @@
 """The identity of a running node, the versions that it reports, and what it knows of its cluster without its log."""
 
 import hashlib
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from protocol.damage import Damage, RepairStory
+from protocol.damage import RepairStory
 from protocol.entries import validated_by_position
+from protocol.sightings import Sightings
 from protocol.timeline import BEFORE_UPGRADE, NO_TIMELINE, TimelineId
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, MemberId, StoreId
+from protocol.types import ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import NEWEST, Version
-
-SIGHTINGS_MAX: Final = 16
 
 
 class InitialMember(NamedTuple):
@@ -43,24 +42,6 @@ class InitialCluster(NamedTuple):
 
 
 @validated_by_position
-class Sighting(NamedTuple):
-    """Another history with writes of its own was at this address of a member. It can have the own timeline."""
-
-    timeline: TimelineId
-    peer_url: str
-    keeper: MemberId = NO_MEMBER
-    """The member whose directory has them in a marked folder, if it is known."""
-    is_split: bool = False
-    """It had the timeline that was the own one then, so that id does not tell it from the right history."""
-    is_hidden: bool = False
-    """The directory that has last spoken at this address is not known to have that history."""
-    commit: int = 0
-    """An entry that it had committed when it was first seen; 0 if none is known."""
-    is_leaving: bool = False
-    """That directory has asked to join this timeline, and has not yet told of its marked folder."""
-
-
-@validated_by_position
 class Memory(NamedTuple):
     """What a data directory says about its history beside the log, which can be damaged or behind."""
 
@@ -81,24 +62,14 @@ class Memory(NamedTuple):
     """The later timeline beside which this member does not vote, until it has a leader."""
     former_urls: tuple[str, ...] = ()
     """The peer URLs of the members that this timeline has gone on without: awaited ones, or by a force in place."""
-    sightings: tuple[Sighting, ...] = ()
+    sightings: Sightings = Sightings()
+    """Only these outlast a repair or a force: it can be the only one to know of vanished writes."""
     is_established: bool = False
     """Its founding was once seen to be long ago or in the future, so no clock makes the cluster newborn again."""
     copied_generation: int = 0
     """The backup's generation when this only voter first led in a copied directory. Its original can continue that."""
     has_left: bool = False
     """It was to join `superseded_by` by itself, and still may."""
-    settled: tuple[Sighting, ...] = ()
-    """The last sightings that have ended here. It does not take them over from a member that has missed that."""
-
-    def anew(self, timeline: TimelineId, damage: Damage | None = None) -> Memory:
-        """Return what stays after a repair or a force: it can be the only one to know of vanished writes.
-
-        What it has seen of `timeline` is the history that it joins, unless it has only lost its log of that.
-        """
-        stays = damage is Damage.LOG and timeline == self.timeline
-        seen = tuple([each for each in self.sightings if each.timeline != timeline or each.keeper or stays])
-        return Memory(timeline, sightings=seen, settled=self.settled)
 
     @property
     def awaits_choice(self) -> bool:

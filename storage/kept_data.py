@@ -18,12 +18,15 @@ from pydantic import TypeAdapter
 
 from protocol.damage import RepairStory
 from protocol.errors import DiskFailed
+from protocol.sightings import Sightings
 from storage.engine.disk import Disk, read_file, write_file
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 from storage.wal.reader import WAL_DIR
 
 STORIES_FILE: Final = "repairs.json"
 STORIES_MAX: Final = 100
+SIGHTINGS_FILE: Final = "sightings.json"
+"""Not in the identity, because a node with a damaged one can be the only witness."""
 KEPT_DIR: Final = re.compile(r"damaged\.(\d{1,9})")
 MARK_FILE: Final = "unshared.json"
 BEHIND_FILE: Final = f"{STORE_DIR}/BEHIND"
@@ -57,6 +60,20 @@ def read_stories(disk: Disk) -> list[RepairStory]:
         return TypeAdapter(list[RepairStory]).validate_json(read_file(disk, STORIES_FILE) or b"[]")
     except ValueError:
         return []
+
+
+def read_sightings(disk: Disk) -> Sightings:
+    """Return those of a node; none if their file is damaged. The other members then tell it theirs."""
+    try:
+        return TypeAdapter(Sightings).validate_json(read_file(disk, SIGHTINGS_FILE) or b"")
+    except ValueError, DiskFailed:
+        return Sightings()
+
+
+def write_sightings(disk: Disk, sightings: Sightings) -> None:
+    """Store them, unless the file has them already. Raises `DiskFailed`."""
+    if sightings != read_sightings(disk):
+        replace_json(disk, ".", SIGHTINGS_FILE, sightings)
 
 
 def kept_folders(disk: Disk) -> dict[int, str]:

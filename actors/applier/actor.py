@@ -439,7 +439,7 @@ class ApplierActor:
             damage=damage,
             last_to_skip=store.last_to_skip,
             highest_ms=store.highest_ms,
-            has_marks=self._marks.look(),
+            newest_mark=self._marks.look(),
         )
         return [
             Send("raft", opened),
@@ -457,7 +457,7 @@ class ApplierActor:
     def _start_without_store(self, cause: Damage, reason: str) -> list[Effect]:
         self._is_store_lost = True
         damage = self._damage.note(cause, reason, is_usable=False)
-        opened = StoreOpened(applied=Index(0), revision=Revision(0), damage=damage, has_marks=self._marks.look())
+        opened = StoreOpened(applied=Index(0), revision=Revision(0), damage=damage, newest_mark=self._marks.look())
         return [Send("raft", opened)]
 
     def _use(self, store: MvccStore) -> None:

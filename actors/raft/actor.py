@@ -258,7 +258,6 @@ class RaftActor(ActorEffects):
         handlers.add(raft_applier.EntriesDelayed, self._on_delayed)
         handlers.add(raft_applier.StoreDamageFound, self._on_store_damage_found)
         handlers.add(raft_applier.CopyCompared, self._on_copy_compared)
-        handlers.add(raft_applier.MarksChanged, self.probes.on_own_marks)
         handlers.add(raft_applier.LeaseRequestsServed, self._on_lease_requests_served)
         handlers.add(raft_applier.ConfirmLeaseRequests, self._on_confirm_lease_requests)
         handlers.add(raft_applier.ProposeUpkeep, self._on_propose_upkeep)
@@ -454,7 +453,8 @@ class RaftActor(ActorEffects):
         core.wall_clock = self._time_for_entry
         core.replication.observe_round_trip = self._observe_round_trip
         self.health.update(core, now)
-        core.is_unverified, self.probes.has_marks = opened.is_copy, opened.has_marks
+        core.is_unverified = opened.is_copy
+        self.timelines.sightings.on_marks(opened.newest_mark)
         self.core, self.backup.skipped = core, opened.last_to_skip
         self.backup.highest = opened.applied, opened.highest_ms
         if opened.damage is not None:

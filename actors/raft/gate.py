@@ -174,12 +174,13 @@ class PeerGate:
             divergence.note_outdated(core, sender, error)
         except PeerFault as error:
             self.admission.on_fault(sender, error, now)
-            memory = timelines.memory
-            if isinstance(error, LogsDiverged) and route.trust is Trust.LEADER:
-                self._snapshots.is_contradicted = True
-                timelines.on_contradicted(core, sender)
-            if isinstance(error, LogsDiverged) and divergence.note(core, sender, message, error, memory):
-                timelines.note_met(memory.timeline)
+            if isinstance(error, LogsDiverged):
+                timelines.sightings.show(core)
+                if route.trust is Trust.LEADER:
+                    self._snapshots.is_contradicted = True
+                    timelines.on_contradicted(core, sender)
+                if divergence.note(core, sender, message, error, timelines.memory):
+                    timelines.note_met(timelines.memory.timeline)
         except EntriesLost as lost:
             self._actor.halt(halt_for_loss(core, lost))
 

@@ -27,8 +27,7 @@ from protocol.documents.status import Link
 from protocol.entries import LOG_START, STEP_MS_MAX, ZONES_MS, LogPosition
 from protocol.messages import peer
 from protocol.messages.gateway_raft import ListSilentMembers, SilentMembersListed, VolumeFilled, VolumeNeeded
-from protocol.messages.raft_applier import MarksChanged
-from protocol.node import Sighting
+from protocol.sightings import Run, Sighting
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Term
 from protocol.versions import V0_4
 from raft.core import Raft
@@ -78,10 +77,9 @@ class PeerProbes:
         """`after_round` shares the timer of the pings."""
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
-        self.on_marks: Callable[[Raft, MemberId, peer.DurablePingReply], None] = lambda _core, _member, _reply: None
-        """Gets what each reply says of its sender's directory."""
-        self.sightings: Callable[[], tuple[Sighting, ...]] = tuple
-        self.has_marks: bool | None = None
+        self.on_reply: Callable[[Raft, MemberId, peer.DurablePingReply], None] = lambda _core, _member, _reply: None
+        self.sightings: Callable[[Raft], tuple[tuple[Sighting, ...], tuple[Run, ...]]] = lambda _core: ((), ())
+        """As `Vanished.told`; `on_reply` gets those of the others."""
         self.claims = Claims(actor)
         self._links: dict[MemberId, _Link] = {}
         self._told: set[MemberId] = set()
@@ -204,9 +202,6 @@ class PeerProbes:
         if self._links and 2 * len(able.intersection(voters)) <= len(voters):
             self._actor.scheduler.send("gateway", VolumeNeeded())
 
-    def on_own_marks(self, message: MarksChanged, _core: Raft, _now: Millis) -> None:
-        self.has_marks = message.has_marks
-
     def on_list_silent(self, _message: ListSilentMembers, _core: Raft, now: Millis) -> None:
         silent = tuple([member for member, link in self._links.items() if link.is_silent(now)])
         self._actor.scheduler.send("gateway", SilentMembersListed(members=silent))
@@ -280,7 +275,7 @@ class PeerProbes:
                 shares_leader = message.has_leader and message.shares_leader
                 link.shares_leader_until = now + SAMPLES * PING_INTERVAL_MS if shares_leader else -1
                 self.claims.on_commit(core, sender, message.committed, now)
-                self.on_marks(core, sender, message)
+                self.on_reply(core, sender, message)
             self._backup.on_fitness(core, self._of_voters(core), now)  # before a new leader's first upload
             if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
@@ -302,6 +297,7 @@ class PeerProbes:
         if link.has_replied and index > core.log.mark.index:  # a snapshot's mark may not be on disk yet
             durable = core.log.between(index, index)[0].position
             self._told.add(sender)
+        sightings, ended = self.sightings(core)
         return peer.DurablePingReply(
             sent_at=ping.sent_at,
             unix_ms=self.unix_ms(),
@@ -311,8 +307,8 @@ class PeerProbes:
             shares_leader=isinstance(ping, peer.LedPing) and ping.term == core.term,
             fitness=self._fitness(core, now),
             committed=LogPosition(core.log.term_at(index) or Term(0), index),
-            has_marks=self.has_marks,
-            sightings=tuple([each for each in self.sightings() if each.keeper != sender]),
+            sightings=sightings,
+            ended=ended,
         )
 
 

@@ -48,12 +48,6 @@ class Rival:
         return self.is_vouched and bool(self.comparison.ours) and is_named(self.report.timeline)
 
     @property
-    def may_have_writes(self) -> bool:
-        """Whether it has said so, or has no log in which to count them."""
-        theirs = self.their_writes
-        return not self.report.last.index or (theirs is not None and bool(theirs.number or theirs.cut))
-
-    @property
     def joining(self) -> str:
         """How an operator has this member join it."""
         other = timeline_text(self.report.timeline)

@@ -23,16 +23,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_sil
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import (
-    after_hearsay,
-    after_ping,
-    after_report,
-    after_request,
-    after_sight,
-    places_of,
-    vanished,
-    without,
-)
+from actors.raft.vanished import Vanished, places_of
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -44,7 +35,9 @@ from protocol.documents.status import DISTRUSTED_S, OtherTimeline, OwnTimeline, 
 from protocol.errors import PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_wal, recovery
-from protocol.node import Memory, Sighting
+from protocol.messages.raft_applier import MarksChanged
+from protocol.node import Memory
+from protocol.sightings import Run, Sighting
 from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
@@ -118,9 +111,13 @@ class Timelines:
         self._highest_ms = highest_ms
         self._actor = actor
         self._addresses = addresses
-        self._probes, probes.on_marks, probes.sightings = probes, self._on_marks, lambda: self.memory.sightings
+        self._probes = probes
         self._random_bits = random_bits
         self.memory = actor.identity.memory
+        self.sightings = Vanished(
+            self.memory.sightings, random_bits, lambda known: self._remember(self.memory._replace(sightings=known))
+        )
+        probes.on_reply, probes.sightings = self.sightings.on_told, lambda core: self.sightings.told(core, self.own)
         self.own = self.memory.timeline
         self.accepted: int = CLOSED
         """Packets with this timeline need no `admits`."""
@@ -128,8 +125,8 @@ class Timelines:
         self._timer = actor.timer("timelines", self._on_timer)
         self.rivals: dict[TimelineId, Rival] = {}
         self._asked_about: list[TimelineId] = []
-        self._diverged_until = self._leaving_until = Millis(0)
-        """For so long another history of the own timeline counts as heard; and the nodes that ask to leave theirs."""
+        self._contradicted_at: Millis | None = None
+        """When a leader has lacked its commits, until it has another one. Its reports say so meanwhile."""
         self._ticket = 0
         self.echo = Echo(actor, random_bits)
         self._tickets: dict[int, None] = {}
@@ -156,6 +153,7 @@ class Timelines:
 
     def add_handlers(self, handlers: Handlers[[Raft, Millis], None]) -> None:
         handlers.add(recovery.ChooseTimeline, self._on_choose)
+        handlers.add(MarksChanged, lambda marks, _core, _now: self.sightings.on_marks(marks.newest_mark))
         handlers.add(
             lifecycle.EtcdCalled, lambda call, core, _now: self.on_unreported(core, call.member, is_sure=False)
         )
@@ -357,6 +355,8 @@ class Timelines:
             rival.writes.advance(core.log)
             if rival.is_left and rival.report.has_leader and core.changes.is_idle():
                 membership.hold_awaited(core)  # their volumes have its writes, also when it is no longer heard
+        if self._contradicted_at is not None and self._contradicted_at < since and _has_leader(core):
+            self._contradicted_at = None
         self._note_age(core, now)
         self._judge(core, now)
         self.echo.wake(core, now, self._may_be_left or self.is_elsewhere(core))
@@ -416,6 +416,9 @@ class Timelines:
         records = [*configuration.members.values(), *configuration.returning.values()]
         own = core.configuration.members.get(core.member)
         urls = identity.peer_urls if own is None else moved_urls(own, identity.peer_urls)
+        if any(rival.writes.may_have_some for rival in self.rivals.values()):
+            self.sightings.show(core)
+        rolled_back = [key for key, rival in self.rivals.items() if rival.is_rolled_back]
         secrets = [*self._tickets, *[record.store for record in records]]
         # One that has given way claims no age, or after a jump of its clock the other one would give way too.
         has_age = timeline.is_named and self.memory.withdrawn_for == NO_TIMELINE
@@ -437,7 +440,8 @@ class Timelines:
             addresses=tuple([url for record in records if record.store != NO_STORE for url in record.peer_urls]),
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
             writes=tuple([(key, counted(rival.writes)) for key, rival in self.rivals.items()]),
-            rolled_back=tuple([key for key, rival in self.rivals.items() if rival.is_rolled_back]),
+            rolled_back=(*rolled_back, *[self.own] * (self._contradicted_at is not None)),
+            run=self.sightings.run(core),
             ticket=0,
             proofs=(),
             removed=(),
@@ -494,12 +498,12 @@ class Timelines:
         rival.is_former = not set(self.memory.former_urls).isdisjoint(connect_urls(report.peer_urls))
         rival.is_judged |= is_judged
         rival.compare_logs(core, is_told=self.own in report.rolled_back)
-        rival.their_writes = dict(report.writes).get(self._reported(core)[0], rival.their_writes)
+        writes = dict(report.writes).get(self._reported(core)[0])
+        rival.their_writes = writes or rival.their_writes
         rival.is_vouched |= is_vouched
         rival.is_removed |= store_proof in report.removed
-        if is_proven:
-            urls = places_of(report, core.configuration, is_vouched=is_vouched)
-            self._note_sight(core, rival, urls, has_writes=rival.may_have_writes)
+        if is_proven and (not report.last.index or (writes is not None and writes.has_some)):
+            self._note_sight(core, report, places_of(report, core.configuration, is_vouched=is_vouched))
         if report.ticket and report.ticket not in self._tickets:
             self._tickets = dict.fromkeys([*self._tickets, report.ticket][-TICKETS_MAX:])
             self._hurry(core, now)
@@ -534,40 +538,34 @@ class Timelines:
             rival.is_vouched |= is_alone or record is not None
             rival.is_judged |= is_sure and (leads or record is not None)
             if is_founded:
-                self._note_sight(core, rival, urls, has_writes=True)
+                self._note_sight(core, report, urls)
             self._judge(core, now)
 
-    def _note_sight(self, core: Raft, rival: Rival, urls: tuple[str, ...], *, has_writes: bool) -> None:
-        report, table = rival.report, core.configuration
-        memory = after_report(self.memory, report, urls, is_rolled_back=rival.is_rolled_back)
-        self._remember(after_sight(memory, table, report.timeline, urls, report.committed[0]) if has_writes else memory)
+    def _note_sight(self, core: Raft, report: peer.TimelineReport, urls: tuple[str, ...]) -> None:
+        if report.timeline not in self.memory.kept:
+            self.sightings.note(core, report.timeline, urls, report.run)
 
     def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
-        self._note_diverged(core, report.member, report.peer_urls)
+        self._note_diverged(core, report.member, report.peer_urls, report.run)
         if report.ticket and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
 
     def on_contradicted(self, core: Raft, leader: MemberId) -> None:
         """As `on_diverged`, for a leader without our commits. Reports cannot show that after a cut, nor at 0.3."""
         record = core.configuration.members.get(leader)
-        self._note_diverged(core, leader, record.peer_urls if record else ())
+        if self._note_diverged(core, leader, record.peer_urls if record else (), Run()):
+            self._contradicted_at = core.now
 
-    def _note_diverged(self, core: Raft, sender: MemberId, urls: tuple[str, ...]) -> None:
-        self._diverged_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+    def _note_diverged(self, core: Raft, sender: MemberId, urls: tuple[str, ...], run: Run) -> bool:
+        """Return whether the other history can be at these addresses. A drill claims them too."""
+        self.sightings.on_split(core)
         there = [member for member, each in core.configuration.members.items() if set(each.peer_urls) & set(urls)]
-        if not any(self._probes.shares_leader(member, core.now) for member in there):  # a drill claims its URLs too
-            self._remember(after_sight(self.memory, core.configuration, self.own, urls))
-            self._probes.claims.on_other_history(core, sender)
-
-    def _on_marks(self, core: Raft, member: MemberId, reply: peer.DurablePingReply) -> None:
-        memory = after_hearsay(self.memory, reply.sightings if reply.has_leader and reply.shares_leader else ())
-        for keeper, has_marks in ((member, reply.has_marks), (core.member, self._probes.has_marks)):
-            if has_marks is not None:
-                memory = after_ping(
-                    memory, core.configuration, keeper, has_marks=has_marks, is_own=keeper == core.member
-                )
-        self._remember(memory)
+        if any(self._probes.shares_leader(member, core.now) for member in there):
+            return False
+        self.sightings.note(core, self.own, urls, run)
+        self._probes.claims.on_other_history(core, sender)
+        return True
 
     def _ask_about(self, core: Raft, report: peer.TimelineReport, now: Millis) -> None:
         """Look for the rivals of another member, once: a forced one calls nobody, and each must `note_met` itself."""
@@ -779,6 +777,8 @@ class Timelines:
             # At cluster version 0.3 no report says where the survivor of a recovery has moved.
             urls = tuple([url for each in self._addresses.planned.values() for url in each])
             unshared_after = 0 if self._served_while_removed else None
+            if self._served_while_removed:
+                self.sightings.show(core)
             departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
@@ -861,6 +861,7 @@ class Timelines:
                     self._actor.emit(SendToUrl(url, relayed))
             self._actor.send_peer(member, peer.TimelineChosen(timeline=choice.timeline))
         if choice.here:
+            self.sightings.end(choice.ended)
             self.on_chosen(core, choice.timeline, now)
 
     def on_chosen(self, core: Raft, timeline: TimelineId, now: Millis) -> None:
@@ -877,7 +878,9 @@ class Timelines:
             kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, memory.superseded_by])
             kept.pop(NO_TIMELINE, None)
             met = tuple([each for each in memory.met if each != BEFORE_UPGRADE.id])
-            memory = without(memory, memory.sightings)._replace(superseded_by=NO_TIMELINE, met=met)
+            chosen_against = [each for each in memory.sightings.seen if each.timeline in kept and not each.keeper]
+            self.sightings.end([each.run for each in chosen_against])
+            memory = self.memory._replace(superseded_by=NO_TIMELINE, met=met)
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -890,17 +893,19 @@ class Timelines:
         return tuple([view_of(rival) for rival in self.rivals.values()])
 
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
-        heard = [*self.rivals, self.own] if core.now < self._diverged_until else self.rivals
-        return vanished(self.memory, core.configuration, heard, are_leavers_heard=core.now < self._leaving_until)
+        """A member that awaits a choice shows none, because the command that ends them would also let it serve."""
+        return () if self.memory.awaits_choice else self.sightings.unheard(core, self.own, self.rivals)
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
-        self._remember(after_request(self.memory, core.configuration, request))
-        if request.damage == Damage.REMOVED.value:
-            self._leaving_until = Millis(core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms)
+        self.sightings.on_repair_request(core, request)
         table = core.configuration
         has_data = request.old_store != NO_STORE or request.damage != Damage.EMPTY.value
         if has_data and len(table.members) == 1 and find_member(table, request) == NO_MEMBER:
-            self.on_unreported(core, request.member, parse_peer_urls(request.peer_urls[:1]) or (), is_sure=False)
+            urls = parse_peer_urls(request.peer_urls[:1]) or ()
+            self.on_unreported(core, request.member, urls, is_sure=False)
+            # This directory can lie below a mount point. Then only the asker can tell of its writes later.
+            for url in connect_urls(urls) if self._age_ms(core, core.now) is not None else ():
+                self._actor.emit(SendToUrl(url, codec.encode(self._report(core))))
         record = table.members.get(request.member)
         is_of_0_3 = request.newest_version < V0_4 and record is not None and record.peer_urls == request.peer_urls
         if is_of_0_3 and request.old_store not in (NO_STORE, record and record.store):
@@ -918,6 +923,7 @@ class Timelines:
         assert self.accepted == (CLOSED if is_closed else self.own), "the gate is up to date"
         assert core.elections.is_barred or not (is_withdrawn or self.abstains), "a member that gives way does not vote"
         assert len(self.rivals) <= RIVALS_MAX, "strangers cannot make the state grow"
+        assert self.memory.sightings == self.sightings.known, "no sighting is overwritten"
         assert self._timer.due is not None, "the next verdict is planned"
 
     def measure(self, core: Raft) -> None:

@@ -1,22 +1,26 @@
 """Histories that had writes of their own at a member's address, and are no longer heard.
 
-That is another timeline, or this one on older directories that have gone on.
-
-A directory that leaves its timeline is moved aside and marked. Any other can lie below a mount point, or be the
-volume of another cluster, and so can the one with such a mark. Then only those who have heard it can tell a person.
-They tell the other members too, and a repair keeps what they know, so that only a person ends it.
+That is another timeline, or this one on older directories that have gone on. Such a directory can lie below a mount
+point, or be the volume of another cluster, and so can one that has kept them in a marked folder. Then only those who
+have heard it can tell a person. `protocol.sightings` says what ends that.
 """
 
-from collections.abc import Collection
-from itertools import pairwise
+from collections.abc import Callable, Collection
+from typing import Final
+from zlib import crc32
 
 from protocol.damage import Damage
-from protocol.messages.peer import RepairRequest, TimelineReport
-from protocol.node import SIGHTINGS_MAX, Memory, Sighting
+from protocol.messages.peer import DurablePingReply, RepairRequest, TimelineReport
+from protocol.sightings import Run, Sighting, Sightings
 from protocol.timeline import TimelineId
 from protocol.types import MemberId
-from protocol.versions import V0_4
 from raft.configuration import Configuration
+from raft.core import Raft
+
+HEARD_ELECTION_TIMEOUTS: Final = 10
+"""For so long a history counts as heard."""
+UNNAMED_STEP_MS: Final = 10_000
+"""The unit of the extent of a history that names no run: the time for which it has been heard."""
 
 
 def places_of(report: TimelineReport, table: Configuration, *, is_vouched: bool) -> tuple[str, ...]:
@@ -28,96 +32,87 @@ def places_of(report: TimelineReport, table: Configuration, *, is_vouched: bool)
     return tuple([url for each in named for url in each.peer_urls])
 
 
-def after_sight(
-    memory: Memory, table: Configuration, timeline: TimelineId, urls: tuple[str, ...], commit: int = 0
-) -> Memory:
-    """Return `memory` after a history at these addresses has shown writes that ours lacks, up to the entry `commit`."""
-    is_split = timeline == memory.timeline
-    known = [each.peer_url for each in memory.sightings if each.timeline == timeline and not each.keeper]
-    seen = [
-        Sighting(timeline, url, is_split=is_split, is_hidden=is_split, commit=commit)
-        for record in (table.members | table.awaited()).values()
-        for url in record.peer_urls
-        if url in urls and url not in known and timeline not in memory.kept
-    ]
-    return _with(memory, seen)
+class Vanished:
+    """This member's sightings. `remember` gets each change."""
+
+    def __init__(
+        self, known: Sightings, random_bits: Callable[[int], int], remember: Callable[[Sightings], None]
+    ) -> None:
+        self.known, self._random_bits, self._remember = known, random_bits, remember
+        self._id = 0
+        self._knows_marks = False
+        self._split_until = 0
+        """For so long another history of the own timeline counts as heard."""
+        self._asking_until: dict[str, int] = {}
+        """The same for the addresses at which a directory with data waits for its repair."""
+
+    def _set(self, known: Sightings) -> None:
+        self.known = known
+        self._remember(known)
+
+    def run(self, core: Raft) -> Run:
+        """Return how far this process has come."""
+        self._id = self._id or self._random_bits(63) | 1
+        return Run(self._id, core.commit)
+
+    def show(self, core: Raft) -> None:
+        """Note that another history can have heard of this one's writes."""
+        self._set(self.known.with_shown(self.run(core)))
+
+    def note(self, core: Raft, timeline: TimelineId, urls: tuple[str, ...], run: Run) -> None:
+        """Note that a history at these addresses has writes that ours lacks. Only a person ends one without a `run`."""
+        table = core.configuration
+        listed = [url for each in (table.members | table.awaited()).values() for url in each.peer_urls if url in urls]
+        if listed and not run.id:
+            run = Run(self.run(core).id ^ crc32(f"{timeline} {urls}".encode()) << 1, core.now // UNNAMED_STEP_MS)
+        self._set(self.known.with_seen([Sighting(timeline, url, run) for url in listed]))
+
+    def on_split(self, core: Raft) -> None:
+        self._split_until = _heard_until(core)
+        self.show(core)
+
+    def on_marks(self, newest: int | None) -> None:
+        """Note the number of this directory's newest marked folder; 0 if it has none, None if that is unknown."""
+        self._knows_marks |= newest is not None
+        if newest is not None and newest != self.known.mark.extent:
+            self._set(self.known.with_mark(Run(self._random_bits(63) | 1, newest) if newest else Run()))
+
+    def end(self, runs: Collection[Run]) -> None:
+        self._set(self.known.without(runs))
+
+    def on_repair_request(self, core: Raft, request: RepairRequest) -> None:
+        record = core.configuration.members.get(request.member) or core.configuration.returning.get(request.member)
+        if record is not None and request.damage not in (Damage.EMPTY.value, Damage.OUTDATED.value):
+            self._asking_until = {url: until for url, until in self._asking_until.items() if until > core.now}
+            self._asking_until |= dict.fromkeys(record.peer_urls, _heard_until(core))
+
+    def told(self, core: Raft, timeline: TimelineId) -> tuple[tuple[Sighting, ...], tuple[Run, ...]]:
+        """Return the sightings and the ended runs for a reply to a ping. No run ends before its mark is told."""
+        known, record = self.known, core.configuration.members.get(core.member)
+        urls = record.peer_urls[:1] if record and known.mark.id else ()
+        seen = (*known.seen, *[Sighting(timeline, url, known.mark, core.member) for url in urls])
+        return seen, (*known.ended, *known.shown) if self._knows_marks and record else ()
+
+    def on_told(self, core: Raft, sender: MemberId, reply: DurablePingReply) -> None:
+        """Merge what a member knows. It can be of another history until it has committed an entry of our leader."""
+        is_ours = reply.has_leader and reply.shares_leader and reply.committed.term == core.term
+        own = [each for each in reply.sightings if each.keeper == sender]
+        # A repair gives a keeper another id, and an update another address.
+        moved = [each.run for each in own if each not in self.known.seen]
+        known = self.known._replace(seen=tuple([each for each in self.known.seen if each.run not in moved]))
+        known = known.without(reply.ended if is_ours else ())
+        self._set(known.with_seen([*own, *(reply.sightings if is_ours else ())]))
+
+    def unheard(self, core: Raft, own: TimelineId, rivals: Collection[TimelineId]) -> tuple[Sighting, ...]:
+        """Return the sightings of histories that are silent, and those whose keeper is gone."""
+        table, heard = core.configuration, [*rivals, *[own] * (core.now < self._split_until)]
+        keepers = table.members | table.awaited()
+        return tuple([
+            each for each in self.known.seen
+            if (each.keeper not in keepers if each.keeper else each.timeline not in heard)
+            if core.now >= self._asking_until.get(each.peer_url, 0)
+        ])  # fmt: skip
 
 
-def after_report(memory: Memory, report: TimelineReport, urls: tuple[str, ...], *, is_rolled_back: bool) -> Memory:
-    """Return `memory` after a directory of another timeline has spoken. A mount can have changed which one is there.
-
-    `is_rolled_back`: it contradicts our past. Its id shows nothing, because an older copy has the same.
-    """
-    ends = {parent.id: child.last_inherited for parent, child in pairwise(report.lineage)}
-    ends[report.timeline] = report.last.index
-
-    def updated(each: Sighting) -> Sighting:
-        is_seen = ends.get(each.timeline, -1) >= each.commit and (is_rolled_back or not each.is_split)
-        is_meant = each.peer_url in urls and not each.keeper
-        return each._replace(is_hidden=not is_seen, is_leaving=False) if is_meant else each
-
-    return memory._replace(sightings=tuple(map(updated, memory.sightings)))
-
-
-def after_ping(
-    memory: Memory, table: Configuration, member: MemberId, *, has_marks: bool, is_own: bool = False
-) -> Memory:
-    """Return `memory` after a member has told whether its directory has marked data. Only the others note that."""
-    urls = table.members[member].peer_urls if member in table.members else ()
-    memory = without(memory, [each for each in memory.sightings if each.is_leaving and each.peer_url in urls])
-    if not has_marks:
-        return without(memory, [each for each in memory.sightings if each.keeper == member])
-    if any(each.keeper == member for each in memory.sightings):
-        return memory
-    # A repair has given it this id, and has kept what was seen there before.
-    kept = [at for at in memory.sightings if at.peer_url in urls and (at.keeper or at.timeline == memory.timeline)]
-    return _with(without(memory, kept), [Sighting(memory.timeline, url, member) for url in urls[:1] if not is_own])
-
-
-def after_hearsay(memory: Memory, told: Collection[Sighting]) -> Memory:
-    """Return `memory` after a member has told its sightings."""
-    known = {_key(each) for each in (*memory.sightings, *memory.settled)}
-    return _with(memory, [each for each in told if _key(each) not in known])
-
-
-def _key(sighting: Sighting) -> Sighting:
-    return Sighting(sighting.timeline, sighting.peer_url, sighting.keeper)
-
-
-def _with(memory: Memory, seen: list[Sighting]) -> Memory:
-    return memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
-
-
-def without(memory: Memory, ended: Collection[Sighting]) -> Memory:
-    settled = tuple(dict.fromkeys([*map(_key, ended), *memory.settled]))[:SIGHTINGS_MAX]
-    return memory._replace(sightings=tuple([each for each in memory.sightings if each not in ended]), settled=settled)
-
-
-def after_request(memory: Memory, table: Configuration, request: RepairRequest) -> Memory:
-    """Return `memory` after a node has asked for its repair. Its disk can still die, so only its successor ends any.
-
-    A directory that a repair has replaced leaves nothing. At cluster version 0.3 no successor tells of marks.
-    """
-    is_replaced = request.member in table.returning and request.member not in table.awaited()
-    is_leaving = request.damage == Damage.REMOVED.value and not is_replaced
-    is_lost = request.damage in (Damage.EMPTY.value, Damage.OUTDATED.value)
-
-    def updated(each: Sighting) -> Sighting:
-        is_meant = each.keeper == request.member if each.keeper else is_leaving and not each.is_hidden
-        is_there = each.peer_url in request.peer_urls
-        return each._replace(is_leaving=not is_lost) if is_there and (is_meant or is_lost) else each
-
-    memory = memory._replace(sightings=tuple(map(updated, memory.sightings)))
-    return without(memory, [each for each in memory.sightings if each.is_leaving and table.version < V0_4])
-
-
-def vanished(
-    memory: Memory, table: Configuration, heard: Collection[TimelineId], *, are_leavers_heard: bool = False
-) -> tuple[Sighting, ...]:
-    """Return the sightings of timelines that are not `heard`, and those whose keeper is gone for good.
-
-    A member that awaits a choice has none, because the command that ends them would also let it serve.
-    """
-    seen, keepers = () if memory.awaits_choice else memory.sightings, table.members | table.awaited()
-    seen = tuple([each for each in seen if not (each.is_leaving and are_leavers_heard)])
-    return tuple([each for each in seen if (each.keeper not in keepers if each.keeper else each.timeline not in heard)])
+def _heard_until(core: Raft) -> int:
+    return core.now + HEARD_ELECTION_TIMEOUTS * core.config.election_timeout_ms

@@ -3,13 +3,9 @@
 The sockets are outside of the data directory, because programs that copy files fail on them. The lock file names their
 directory, so that the next start can remove what a killed node has left.
 
-Two files prevent a start with an empty store (docs/decisions/0035):
-
-- `DATA_DIR/member`, where tools for etcd look for its data, is a note. Because that is a file, `member/snap` gives the
-  error "not a directory" instead of "not found". The tools then stop, where they would otherwise take the directory for
-  empty or damaged, and replace it.
-- `timeline` names the history that the directory belongs to, also when all else is damaged. An empty directory gets it
-  when it meets its cluster: a node that is restarted again and again would otherwise found one as soon as that is down.
+Two files prevent a start with an empty store (docs/decisions/0035). One is `actors.supervisor.member_note`. `timeline`
+names the history that the directory belongs to, also when all else is damaged. An empty directory gets it when it meets
+its cluster: a node that is restarted again and again would otherwise found one as soon as that is down.
 
 Invariants: one node at a time uses the directory; the lock is free when the last process of the node has ended; an
 incarnation number is on disk before it is used; only the user who runs the node can read the files.
@@ -24,7 +20,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -33,14 +28,16 @@ from pydantic import TypeAdapter
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
+from actors.supervisor.member_note import MEMBER_PATH, MemberPath, check_member_path, place_note
 from actors.supervisor.presence import show_presence
 from actors.supervisor.repair import DATA, Repair, take_back_log, writers_of
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
 from protocol.entries import is_configuration, time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
-from protocol.files import birth_ns, exists, files_in, has_file, is_dir, is_file, is_mount, is_symlink, sync_file
+from protocol.files import birth_ns, exists, files_in, is_file, is_mount, is_symlink, sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
+from protocol.sightings import Sightings
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, may_be_same, timeline_text
 from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from protocol.versions import OLDEST
@@ -49,14 +46,17 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import (
     KEPT_DIR,
+    SIGHTINGS_FILE,
     STORIES_FILE,
     Unshared,
     mark_folder,
     move_aside,
     new_folder,
+    read_sightings,
     read_stories,
     uncompared_folders,
     unshared_folders,
+    write_sightings,
 )
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.mvcc.stamps import highest_ms
@@ -68,14 +68,6 @@ from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
 
 LAST_START_FILE: Final = "last_start"
 """In a log on another volume: the id of its data directory, and the last incarnation."""
-MEMBER_PATH: Final = "member"
-NESTED_DIR: Final = "actd"
-"""The node's directory inside a data directory of etcd whose log is where a node has its own."""
-MEMBER_NOTE: Final = """This is a data directory of actd, not of etcd. The data is in the files beside this one.
-To save it: `actdctl snapshot FILE`, or `actd snapshot DATA_DIR FILE` while the member is stopped.
-To reset the member: stop it, and remove all files of this directory.
-This file makes tools for etcd's directories stop before they do harm. Keep it.
-"""
 
 TIMELINE_FILE: Final = "timeline"
 FORCED_FILE: Final = "forced"
@@ -96,13 +88,13 @@ NEW_IDENTITY_FILE: Final = f"{IDENTITY_FILE}.new"
 NODE_FILE_NAMES: Final = frozenset((
     IDENTITY_FILE, NEW_IDENTITY_FILE, LOCK_FILE, RUN_DIR, WAL_DIR, PARTIAL_DIR, STORE_DIR, SNAPSHOT_DIR, STAGE_DIR,
     TIMELINE_FILE, LOSS_FILE_OF_0_3, RESTORING_DIR, END_FILE, STORIES_FILE, RESERVE_FILE, FEEDER_DIR, "fixtures",
-    FORCED_FILE, BACKUP_MOUNT_FILE, ENDED_FILE, "lost+found",
+    FORCED_FILE, BACKUP_MOUNT_FILE, ENDED_FILE, SIGHTINGS_FILE, "lost+found",
 ))  # fmt: skip
 """Files and folders that a node creates. The permissions of other files do not change."""
 LOG_SUBDIRECTORY: Final = "actd"
 """The directory in `wal_dir` for the log of actd."""
 _REMEMBERED: Final = ("met", "kept", "withdrawn_for", "superseded_by")
-_STORED: Final = sorted({*Memory._fields} - {*_REMEMBERED, "timeline", "is_copy", "has_moved"})
+_STORED: Final = sorted({*Memory._fields} - {*_REMEMBERED, "timeline", "is_copy", "has_moved", "sightings"})
 """The fields of `Memory` that are stored as they are."""
 PRIVATE_UMASK: Final = 0o077
 INCARNATION_EPOCH_S: Final = 1_767_225_600
@@ -110,14 +102,6 @@ INCARNATION_EPOCH_S: Final = 1_767_225_600
 INCARNATION_BY_CLOCK_MAX: Final = 1 << 30
 SOCKET_PATH_BYTES_MAX: Final = 107
 LONGEST_SOCKET_NAME: Final = f"/snapshot_exporter.{1 << 31}"
-
-
-class MemberPath(StrEnum):
-    """What was at `DATA_DIR/member` at the last start."""
-
-    NOTHING = "nothing"
-    NOTE = "note"
-    ETCD_DATA = "etcd"
 
 
 class LogSummary(NamedTuple):
@@ -146,23 +130,6 @@ def read_store(data_dir: Path, config: StorageConfig) -> tuple[int, int]:
             return state.applied, highest_ms(engine, state)
         except Exception as error:  # noqa: BLE001 - rocksdict has no class of its own
             raise engine.classify_error(error) from None
-
-
-def check_member_path(data_dir: Path) -> None:
-    """Check that `member` in a directory without a node's data does not show that there should be some.
-
-    Raises:
-        StartRefused: it does; the text says what to do.
-    """
-    member = data_dir / MEMBER_PATH
-    if is_dir(member) and has_file(member):
-        raise StartRefused(
-            f"{member}: has data of etcd that cannot be taken over as it is. Start `actd` with etcd's flags, and with "
-            "--wal-dir if the log is elsewhere. If the log is lost, or snap/db is a backup, add --force-new-cluster "
-            "once. To start with an empty store, move this directory away"
-        )
-    if not is_dir(member) and (exists(member) or is_symlink(member)):
-        raise Damaged(Damage.LOG, f"{member}: is no directory, and the rest of this member's data is missing")
 
 
 def check_links(data_dir: Path, original: Path) -> None:
@@ -202,37 +169,6 @@ def _check_replaceable(data_dir: Path) -> None:
                 f"{place}: is a link or a mount point, so a snapshot may be unable to replace the store. Make it a "
                 "plain folder with the same files; the data directory as a whole can be on any volume"
             )
-
-
-def place_note(data_dir: Path, before: MemberPath) -> MemberPath:
-    """Write the note if nothing is in its place, or warn of etcd's data there. Return what is there now.
-
-    Raises:
-        StartRefused: the note was removed, which is how a member of etcd is reset.
-        OSError, DiskFailed: the note cannot be written.
-    """
-    log = structlog.get_logger()
-    member = data_dir / MEMBER_PATH
-    if data_dir.name == NESTED_DIR and is_dir(data_dir.parent / MEMBER_PATH):
-        member = data_dir.parent / MEMBER_PATH
-    if is_file(member):
-        return MemberPath.NOTE
-    if before is MemberPath.NOTE:
-        raise StartRefused(
-            f"{member} was removed or replaced. That resets a member of etcd, but the data of actd is still in "
-            f"{data_dir}. To reset this member, empty that directory; to keep its data, put an empty file at {member}"
-        )
-    if exists(member):
-        reason = "actd does not update these files: a copy of them is no backup, and etcdbrctl can delete all data"
-        remedy = "move this directory away when you no longer want to return to etcd"
-        log.warning("etcd_data_is_outdated", path=str(member), reason=reason, remedy=remedy)
-        return MemberPath.ETCD_DATA
-    if before is MemberPath.ETCD_DATA:
-        remedy = f"if this member was to be reset, stop it and empty {data_dir}"
-        log.warning("etcd_data_was_removed", reason="actd continues with its own data", remedy=remedy)
-    member.write_text(MEMBER_NOTE)
-    PosixDisk(data_dir).sync_dir(".")
-    return MemberPath.NOTE
 
 
 def write_timeline(data_dir: Path, timeline: TimelineId) -> None:
@@ -437,7 +373,7 @@ class DataDirectory:
         _check_replaceable(self.path)
         self._restrict_permissions()
         identity = self.path / IDENTITY_FILE
-        self.memory = Memory(read_timeline(self.path))
+        self.memory = Memory(read_timeline(self.path), sightings=read_sightings(PosixDisk(self.path)))
         if exists(identity):
             self._read(identity)
             self._lock_log()
@@ -449,7 +385,7 @@ class DataDirectory:
                 self._inquire()
         else:
             self._check_empty()
-            self.memory = Memory()
+            self.memory = Memory(sightings=self.memory.sightings.after_repair(is_marked=False))
             if self._join is None:
                 self._inquire()
             else:
@@ -632,7 +568,7 @@ class DataDirectory:
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
             self._incarnation, self._was_replaced, self._loss = 0, True, None
-            self.memory = repair.memory_after(self.memory)
+            self.memory = repair.memory_after(is_marked=mark is not None)
             if not exists(self._log_parent / WAL_DIR):
                 self._link_log()
             self._write()
@@ -737,7 +673,7 @@ class DataDirectory:
             is_copy = is_other_place(self._place, self.path)
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
             has_moved = self._led_urls not in ([], self._own_urls)
-            facts = Memory(self.memory.timeline, is_copy=is_copy, has_moved=has_moved)._asdict()
+            facts = self.memory._replace(is_copy=is_copy, has_moved=has_moved)._asdict()
             facts |= dict(zip(_REMEMBERED, (met, kept, sum(withdrawn), sum(superseded)), strict=True))
             facts |= {key: known[key] for key in _STORED if key in known}
             self.memory = TypeAdapter(Memory).validate_python([*facts.values()])
@@ -815,6 +751,12 @@ class DataDirectory:
             if memory[1:] != before[1:]:
                 self._write()
 
+    def remember_sightings(self, sightings: Sightings) -> None:
+        """Store only these, which needs no identity."""
+        with suppress(StartRefused, DiskFailed):
+            self.check_locked()
+            write_sightings(PosixDisk(self.path), sightings)
+
     def rewrite(self) -> None:
         """Store the identity again, unless the disk is full. That also ends any damage of the file."""
         with suppress(StartRefused):
@@ -835,7 +777,7 @@ class DataDirectory:
 
     def _write(self) -> None:
         self.check_locked()
-        memory = self.memory
+        self.remember_sightings((memory := self.memory).sightings)
         # A directory that has never run is no original yet: a takeover builds it elsewhere.
         if not memory.is_copy and self._incarnation:
             self._place = place_of(self.path)

@@ -18,7 +18,7 @@ from config.cluster import ClusterConfig, StorageConfig
 from protocol.entries import Entry, EntryKind, HardState, LogPosition, highest_time, last_time
 from protocol.errors import DiskFailed, StartRefused
 from protocol.files import exists, files_in, is_file, is_symlink, replace_file
-from protocol.node import InitialCluster, InitialMember
+from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.timeline import Origin, Times
 from protocol.types import Index, MemberId, Term
 from protocol.urls import connect_urls, parse_url
@@ -62,7 +62,7 @@ def force_new_cluster(path: Path, config: ClusterConfig, name: str, founding: In
             alone = _branch(wal, latest.alone(directory.member, record), Origin.FORCE, highest_ms)
             former = [each for each in latest.members.values() if each != record and is_in_place]
             urls = connect_urls(tuple(url for each in former for url in each.peer_urls))
-            directory.remember(directory.memory.anew(alone.lineage[-1].id)._replace(former_urls=urls))
+            directory.remember(Memory(alone.lineage[-1].id, former_urls=urls, sightings=directory.memory.sightings))
         if is_outdated and len(alone.members) == 1:
             directory.remember_loss(None)
         replace_file(path / FORCED_FILE, b"", 0o600)

@@ -27,8 +27,9 @@ from protocol.entries import LOG_START
 from protocol.errors import DiskFailed, NodeError, PeerFault, StartRefused
 from protocol.files import files_in, is_symlink
 from protocol.messages import peer
-from protocol.node import SIGHTINGS_MAX, Memory, Sighting
+from protocol.node import Memory
 from protocol.peer_header import ANONYMOUS_HEADER, PEER_HEADER_BYTES, PEER_WIRE_VERSION, PeerHeader
+from protocol.sightings import Run, Sighting, Sightings
 from protocol.timeline import (
     BEFORE_UPGRADE,
     EMPTY_LINEAGE,
@@ -130,9 +131,9 @@ class Repair:
         self.has_met_members = False
         self.joined: JoinedCluster | None = None
         """The new identity, once the repair is granted."""
-        self.strangers: dict[str, TimelineId] = {}
-        """The other histories with writes that have called it from its members' addresses."""
-        self.on_strangers: Callable[[], None] = lambda: None
+        self.sightings = Sightings()
+        """Those of its directory. It adds the histories with writes that it hears at its members' addresses."""
+        self.on_sightings: Callable[[], None] = lambda: None
         """Is called when those can have changed."""
         self.on_removed: Callable[[], None] = lambda: None
         """Is called before the node ends because an operator has removed its member."""
@@ -216,7 +217,8 @@ class Repair:
         may_descend = has_run_there and not may_be_same(timeline.id, EMPTY_LINEAGE[0].id)
         proofs, age_ms = (report.proof(call.ticket),), self.timeline_age_ms if may_descend else report.age_ms
         if self._has_parted_from(call):
-            return report.model_copy(update={"proofs": (report.proof(self._old_store),), "rolled_back": (timeline.id,)})
+            parted = {"rolled_back": (timeline.id,), "run": (Run(), *self.sightings.shown)[-1]}
+            return report.model_copy(update={"proofs": (report.proof(self._old_store),), **parted})
         return report.model_copy(update={"proofs": proofs, "called": called, "age_ms": age_ms})
 
     def _has_parted_from(self, call: peer.TimelineReport) -> bool:
@@ -254,9 +256,6 @@ class Repair:
                         self._add_contacts(url for view in message.members for url in view.peer_urls)
 
     def _on_other_request(self, request: peer.RepairRequest) -> None:
-        if request.damage == Damage.REMOVED.value:  # it leaves that history, and marks its writes
-            self.strangers = {url: each for url, each in self.strangers.items() if url not in request.peer_urls}
-            self.on_strangers()
         if self.gives_way_to_backup and request.damage == Damage.EMPTY.value:
             asking = set(request.peer_urls)
             self.gives_way_to_backup = [urls for urls in self.gives_way_to_backup if asking.isdisjoint(urls)]
@@ -277,10 +276,12 @@ class Repair:
         """
         ids = [each.id for each in report.lineage]
         is_other = self._is_stranger(report) or self._has_parted_from(report)
-        writes = dict(report.writes).get(self._timeline)
-        if self._is_stranger(report) and self._leaves is None and writes and (writes.number or writes.cut):
-            self.strangers |= {url: report.timeline for url in report.peer_urls if url in self.contacts}
-            self.on_strangers()
+        # A cluster that does not know the node counts its writes against a history without an id.
+        has_writes = any(each.has_some for other, each in report.writes if other in (self._timeline, BEFORE_UPGRADE.id))
+        if self._is_stranger(report) and self._leaves is None and has_writes:
+            seen = [Sighting(report.timeline, url, report.run) for url in report.peer_urls if url in self.contacts]
+            self.sightings = self.sightings.with_seen(seen)
+            self.on_sightings()
         if report.ticket and report.called[1] and self._leaves is None and is_other:
             self._stranger = report
             self.waits_for = ONLY_OTHER_TIMELINE if self.predates_timelines else self.waits_for
@@ -369,14 +370,10 @@ class Repair:
             return earlier
         return Unshared(after, self._old_store, unix_s, str(self.damaged))
 
-    def with_strangers(self, memory: Memory) -> Memory:
-        seen = [Sighting(timeline, url) for url, timeline in self.strangers.items()]
-        return memory._replace(sightings=tuple(dict.fromkeys([*memory.sightings, *seen]))[:SIGHTINGS_MAX])
-
-    def memory_after(self, memory: Memory) -> Memory:
-        """Return what the node remembers with its new identity."""
+    def memory_after(self, *, is_marked: bool) -> Memory:
+        """Return what the node remembers with its new identity. `is_marked`: it has `unshared` data."""
         assert self.joined is not None, "the repair was granted"
-        return self.with_strangers(memory).anew(self.joined.timeline, self.damaged.damage)
+        return Memory(self.joined.timeline, sightings=self.sightings.after_repair(is_marked=is_marked))
 
     def set_aside(self, disk: Disk, unix_s: int, *, supersedes: bool) -> RepairStory:
         """Move the old data aside as `move_aside` does, and note the repair. The caller then stores the new identity.

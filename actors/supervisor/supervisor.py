@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 import structlog
+from pydantic import TypeAdapter
 from setproctitle import setproctitle
 
 from actors.runtime.actor import ActorMetrics
@@ -74,6 +75,7 @@ from protocol.files import exists
 from protocol.message import Message
 from protocol.messages import gateway_raft, lifecycle, peer, recovery
 from protocol.node import InitialCluster
+from protocol.sightings import Sightings
 from protocol.timeline import EMPTY_LINEAGE, NO_TIMELINE, is_named
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation
 from protocol.urls import connect_urls, parse_url
@@ -305,6 +307,7 @@ class Supervisor:
             voters=directory.voters, name=node.name,
         )  # fmt: skip
         repair.on_removed, repair.is_disposable = self.on_removed, config.disposable_disks
+        repair.sightings = directory.memory.sightings
         repair.predates_timelines = not is_leaving and predates_timelines(directory)
         with suppress(OSError):
             repair.timeline_age_ms = max(
@@ -320,15 +323,14 @@ class Supervisor:
         tls = self._peer_tls()
 
         def ask() -> bytes:
-            if directory.store != NO_STORE:  # the wait can outlast this start
-                before = directory.memory
-                repair.on_strangers = lambda: directory.remember(repair.with_strangers(before))
+            repair.on_sightings = lambda: directory.remember_sightings(repair.sightings)  # the wait can be long
             report = lambda what: self._log.warning("repair_waits", waits_for=what, asks=repair.contacts)  # noqa: E731
             ask_for_repair(repair, node.peer_listeners, tls, report)
             joined = repair.joined.pack().decode() if repair.joined is not None else ""
-            return json.dumps([joined, damaged.unshared_after, repair.strangers]).encode()
+            return json.dumps([joined, damaged.unshared_after, repair.sightings]).encode()
 
-        joined, damaged.unshared_after, repair.strangers = json.loads(self._in_child(ask))
+        joined, damaged.unshared_after, seen = json.loads(self._in_child(ask))
+        repair.sightings = TypeAdapter(Sightings).validate_python(seen)
         if not joined:
             if is_leaving:
                 self._log.warning("departure_given_up", reason="the other timeline does not answer; nothing was moved")

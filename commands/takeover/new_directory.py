@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 import structlog
 
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import ENDED_FILE, IDENTITY_FILE, NESTED_DIR, TIMELINE_FILE, DataDirectory
+from actors.supervisor.data_dir import ENDED_FILE, IDENTITY_FILE, TIMELINE_FILE, DataDirectory
+from actors.supervisor.member_note import NESTED_DIR
 from commands.restore import check_digest, has_digest, restored_lineage, write_directory, write_restored
 from commands.takeover.etcd_directory import (
     DATABASE,

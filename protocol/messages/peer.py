@@ -12,7 +12,7 @@ from protocol.entries import LOG_START, Entry, LogPosition, validated_by_positio
 from protocol.errors import ErrorCode
 from protocol.message import Message
 from protocol.messages.membership import MemberChange, MemberView
-from protocol.node import SIGHTINGS_MAX, Sighting
+from protocol.sightings import SIGHTINGS_MAX, Run, Sighting
 from protocol.timeline import LINEAGE_MAX, NO_TIMELINE, Lineage, Timeline, TimelineId
 from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, ClusterId, Count, Index, MemberId, StoreId, Term
 from protocol.versions import NEWEST, Version
@@ -316,10 +316,10 @@ class DurablePingReply(PingReply):
     fitness: Fitness = Fitness()
     committed: LogPosition = LOG_START
     """Its last committed entry. Unlike `durable`, it is also told to a member that has not answered yet."""
-    has_marks: bool | None = None
-    """As in `MarksChanged`; None until it knows."""
-    sightings: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX)] = ()
-    """As in its `Memory`. They must outlast the disk of any member, and a rollout can be faster than the finding."""
+    sightings: Annotated[tuple[Sighting, ...], Field(max_length=SIGHTINGS_MAX + 1)] = ()
+    """Also that of its own marks. They must outlast the disk of any member, and a rollout can be fast."""
+    ended: Annotated[tuple[Run, ...], Field(max_length=2 * SIGHTINGS_MAX)] = ()
+    """The runs that a person has ended, and those whose writes its directory has."""
 
 
 class ApplierBehind(Message):
@@ -440,6 +440,10 @@ class Writes(NamedTuple):
     cut: Count = 0
     """The entries since then that were cut off the log before they could be counted."""
 
+    @property
+    def has_some(self) -> bool:
+        return bool(self.number or self.cut)
+
 
 Urls = Annotated[tuple[Annotated[str, Field(max_length=500)], ...], Field(max_length=200)]
 
@@ -478,6 +482,7 @@ class TimelineReport(Message):
     voter_changes: Count = 0
     """As in its committed configuration. Unlike an entry, that can still be compared after the logs are cut."""
     member: MemberId = NO_MEMBER
+    run: Run = Run()
 
     def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
         """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.

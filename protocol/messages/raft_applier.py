@@ -37,7 +37,7 @@ class StoreOpened(LocalMessage):
     """The last entry that `actd skip-entry` has marked."""
     highest_ms: int = 0
     """As `storage.mvcc.stamps.highest_ms`."""
-    has_marks: bool | None = False
+    newest_mark: int | None = 0
     """As in `MarksChanged`; None if the directory cannot be listed."""
 
 
@@ -55,9 +55,9 @@ class CopyCompared(LocalMessage):
 
 
 class MarksChanged(LocalMessage):
-    """Whether the directory has a folder with writes that the cluster lacks (`storage.kept_data.unshared_folders`)."""
+    """The number of the newest folder with writes that the cluster lacks (`storage.kept_data`); 0 if there is none."""
 
-    has_marks: bool
+    newest_mark: int
 
 
 class CheckpointDamaged(LocalMessage):

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from protocol.entries import LogPosition, validated_by_position
 from protocol.message import LocalMessage
-from protocol.node import Sighting
+from protocol.sightings import Run, Sighting
 from protocol.timeline import Lineage, TimelineId
 from protocol.types import Count, MemberId
 
@@ -104,3 +104,5 @@ class ChooseTimeline(LocalMessage):
     here: bool
     members: tuple[MemberId, ...] | None = None
     """Tell only these. The name of one that has not answered can lead to the cluster of which this is a drill."""
+    ended: tuple[Run, ...] = ()
+    """The vanished histories that the plan has shown."""

@@ -16,6 +16,9 @@ from test_never_empty import REMOTE, Member, Running, running, start
 from test_repair import garble_the_identity, lead, wipe
 
 from actd import ActdError, Client
+from protocol.sightings import Sighting
+from storage.engine.disk import PosixDisk
+from storage.kept_data import read_sightings
 from testing.chaos.releases import labels_of
 from testing.launcher.machine import free_ports
 
@@ -56,6 +59,10 @@ def get(member: Member, key: str) -> bytes | None:
 
     wait_until(has_answered, 120, lambda: member.log)
     return found[0] and found[0].value
+
+
+def sighted(member: Member) -> tuple[Sighting, ...]:
+    return read_sightings(PosixDisk(member.data)).seen
 
 
 def finding(member: Member, kind: str) -> str:
@@ -512,8 +519,7 @@ def test_only_voter_on_an_older_copy_returns_to_the_cluster_that_it_has_grown(
         assert get(first, "precious") == b"later"
         assert finding(last, "unshared_writes")
         if is_mounted:
-            identity = last.data / "identity.json"
-            wait_until(lambda: any(each[2] for each in json.loads(identity.read_text())["sightings"]), START_S)
+            wait_until(lambda: [bool(each.keeper) for each in sighted(last)] == [True], START_S)
             assert not finding(last, "vanished_timeline")
             first.kill()
             roll_back(first, tmp_path / "volume")
@@ -545,11 +551,13 @@ def test_member_does_not_follow_a_majority_that_was_rolled_back(running: Running
     witness.await_line("logs_diverged")
     assert ("the snapshot lacks" in witness.log) == is_cut
     wait_until(lambda: "It ignores member" in finding(majority[0], "diverged"), 120)
+    wait_until(lambda: sighted(majority[0]), 120)
     witness.stop()
     assert actd("snapshot", witness.data, tmp_path / "lost.db")[0] == 0
     witness.data.rename(tmp_path / "other history")
     start(witness)
     assert get(witness, "precious") == b"second history"
+    wait_until(lambda: witness.peer_url in finding(majority[0], "vanished_timeline"), 120)
 
 
 @pytest.mark.long
@@ -808,13 +816,12 @@ def test_writes_below_the_mount_points_are_a_finding_until_a_person_chooses(runn
         member.data.rename(tmp_path / f"{member.name}.volume")
     start(*members)
     etcdctl(members[0].endpoint, "put", "hidden", "write")
-    identity = members[0].data / "identity.json"
     for member in members:
         member.stop()
         member.data.rename(tmp_path / f"{member.name}.bare")
         (tmp_path / f"{member.name}.volume").rename(member.data)
         member.start()
-        wait_until(lambda: members[2].peer_url in str(json.loads(identity.read_text())["sightings"]), 120)
+        wait_until(lambda: members[2].peer_url in str(sighted(members[0])), 120)
     members[0].stop()
     start(members[0])
     members[2].stop()

@@ -17,6 +17,7 @@ from protocol.errors import DiskFailed, StartRefused
 from protocol.messages import peer
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.peer_header import ANONYMOUS_HEADER
+from protocol.sightings import Sightings
 from protocol.timeline import NO_TIMELINE
 from protocol.types import NO_MEMBER, NO_STORE, MemberId, StoreId
 from raft.configuration import founding_configuration
@@ -145,7 +146,10 @@ class RepairingNode:
         history = self._world.cluster, timeline
         leaves = node.memory.timeline if departure is not None and timeline != node.memory.timeline else None
         urls, awaits_add = node.reachable_peer_urls, departure is not None and departure.awaits_add
-        return Repair(damaged, old, store, urls, self._contacts, history, leaves=leaves, awaits_add=awaits_add)
+        repair = Repair(damaged, old, store, urls, self._contacts, history, leaves=leaves, awaits_add=awaits_add)
+        repair.sightings = node.memory.sightings if node.disk.list("") else Sightings()
+        repair.on_sightings = lambda: setattr(node, "memory", node.memory._replace(sightings=repair.sightings))
+        return repair
 
     def ask(self) -> None:
         node, world, repair = self._node, self._world, self.repair
@@ -181,7 +185,7 @@ class RepairingNode:
         self._owner.has_had_log |= node.disk.exists(WAL_DIR)
         if world.faults_active and node.rng.random() < CUT_CHANCE:
             node.faulty_disk.cut_power_after(node.rng.randrange(25))
-        kept = repair.memory_after(node.memory)
+        kept = repair.memory_after(is_marked=repair.unshared(node.disk, 0) is not None)
         node.memory = node.memory._replace(timeline=joined.timeline)
         try:
             repair.note_log(node.faulty_disk, node.faulty_disk)

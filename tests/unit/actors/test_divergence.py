@@ -26,7 +26,9 @@ from protocol.messages import gateway_raft, peer, recovery
 from protocol.messages.membership import ChangeKind, MemberChange, MemberView
 from protocol.node import Memory
 from protocol.peer_header import ANONYMOUS_HEADER, PeerHeader
+from protocol.sightings import Run
 from protocol.timeline import (
+    BEFORE_UPGRADE,
     EMPTY_LINEAGE,
     NO_TIMELINE,
     NO_TIMES,
@@ -934,18 +936,16 @@ def test_unknown_node_of_release_0_3_counts_against_an_only_member_only_with_a_q
     assert [each.is_judged for each in driver.actor.timelines.rivals.values()] == [leads]
 
 
-@pytest.mark.parametrize(("writes", "leaves"), [(0, False), (3, False), (3, True)])
-def test_damaged_node_remembers_a_stranger_with_writes_at_a_members_address(writes: int, *, leaves: bool) -> None:
+@pytest.mark.parametrize(("writes", "knows_it"), [(0, True), (3, True), (3, False)])
+def test_damaged_node_remembers_a_stranger_with_writes_at_a_members_address(writes: int, *, knows_it: bool) -> None:
     own, urls = EMPTY_LINEAGE[0].named(8, 0).id, ("http://n2:1", "http://anybody:1")
     repair = damaged_node(own)
     repair.contacts, repair.joined = [urls[0]], mock.Mock(timeline=own)
-    counts = ((own, peer.Writes(writes, is_exact=True, cut=0)),)
-    facts = {"timeline": FOUNDED.id, "lineage": (FOUNDED,), "peer_urls": urls, "writes": counts}
+    counts = ((own if knows_it else BEFORE_UPGRADE.id, peer.Writes(writes, is_exact=True, cut=0)),)
+    facts = {"timeline": FOUNDED.id, "lineage": (FOUNDED,), "peer_urls": urls, "writes": counts, "run": Run(7)}
     repair._on_report(peer.BLANK_REPORT.model_copy(update=facts))
-    damage = Damage.REMOVED if leaves else Damage.EMPTY
-    repair._on_other_request(peer.RepairRequest(peer_urls=urls, member=N2, damage=damage.value, store=9, ticket=b""))
-    seen = [each[:2] for each in repair.memory_after(Memory(own)).sightings]
-    assert seen == [(FOUNDED.id, urls[0])] * (writes > 0 and not leaves)
+    seen = [each[:2] for each in repair.memory_after(is_marked=False).sightings.seen]
+    assert seen == [(FOUNDED.id, urls[0])] * (writes > 0)
 
 
 @pytest.mark.parametrize("name", ["n1", "another"])

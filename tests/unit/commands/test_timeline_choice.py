@@ -13,5 +13,5 @@ def test_choice_is_confirmed_by_a_member_that_is_repaired_between_two_questions(
     states = {1: mock.Mock()}
     node = mock.Mock(circumstances=Circumstances(lineage=(CHOSEN,)), poll=mock.Mock(return_value=(states, False)))
     with mock.patch.object(timeline, "CHOICE_TIMEOUT_S", 0):
-        timeline.choose(node, CHOSEN.id, states, is_leaving=True)  # type: ignore[arg-type]
+        timeline.choose(node, CHOSEN.id, states, (), is_leaving=True)  # type: ignore[arg-type]
     assert node.confirmed.here
