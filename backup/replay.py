@@ -34,8 +34,9 @@ from protocol.versions import NEWEST, V0_4, require_readable
 from storage.alarms import ALARM_END, ALARM_PREFIX
 from storage.dedup import window_key
 from storage.engine.disk import Disk
-from storage.engine.engine import SLICE_ROWS, Engine, delete_rows
+from storage.engine.engine import SLICE_ROWS, Engine, deletions
 from storage.hash import complete_check_slices, hash_slices, tables_hash_slices
+from storage.mvcc.checksum import write_rows
 from storage.mvcc.records import (
     AUTH_KEY,
     COUNTS_END,
@@ -44,7 +45,6 @@ from storage.mvcc.records import (
     WINDOW_END,
     WINDOW_PREFIX,
     StoreState,
-    pack_state,
     unpack_state,
 )
 from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, has_open_gap, is_in_gap, last_doubt
@@ -249,7 +249,7 @@ class Replay:
         with ExitStack() as on_failure:
             try:
                 engine = on_failure.enter_context(closing(self._open_engine(path)))
-                delete_rows(engine, COUNTS_KEY, COUNTS_END)  # no hash covers them, so the store counts its keys anew
+                write_rows(engine, deletions(engine, COUNTS_KEY, COUNTS_END))  # no hash covers them, so it counts anew
                 store = MvccStore(engine, ClusterId(history.generation.cluster), NOBODY)
                 deque(engine.scan(b"", b"\xff"), maxlen=0)  # a block can have been damaged during the upload
             except Corruption as error:
@@ -464,7 +464,7 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None, now_ms:
     if store.version >= V0_4:
         store.begin_gap(revision or store.revision)
     else:
-        store.engine.write([closed_gap(revision or store.revision, store.unix_ms, now_ms)])
+        store.write_between_entries(dict([closed_gap(revision or store.revision, store.unix_ms, now_ms)]))
     store.save_counts()
     state = store.state()._replace(applied=Index(store.applied + 1), term=Term(term))
     state = state._replace(size=state.size_in_use)  # the log has no defragmentations, so the old peak would be back
@@ -472,12 +472,12 @@ def begin_new_cluster(store: MvccStore, term: int, revision: int | None, now_ms:
         cursor = Revision(store.cursor if store.compacting else max(store.finished, 0))
         state = state._replace(revision=Revision(revision), compacted=Revision(revision), cursor=cursor)
     # New members can have the ids of old ones, whose windows would make their batches look like duplicates.
+    changes: dict[bytes, bytes | None] = {}
     for start, end in ((WINDOW_PREFIX, WINDOW_END), (ALARM_PREFIX, ALARM_END), (SKIP_PREFIX, SKIP_END)):
-        delete_rows(store.engine, start, end)
+        changes |= deletions(store.engine, start, end)
     if store.follows:  # the backup of a copy gives an ordinary cluster
-        delete_rows(store.engine, SOURCE_PREFIX, SOURCE_END)
-    store.engine.write([(STATE_KEY, pack_state(state))])
-    return state
+        changes |= deletions(store.engine, SOURCE_PREFIX, SOURCE_END)
+    return write_rows(store.engine, changes, state)
 
 
 def _has_arrived(store: MvccStore, to: Target) -> bool:

@@ -261,7 +261,7 @@ def _keep_doubts(store: MvccStore, history: History) -> None:
         known.append(ClockError(after, store.revision, 0))
     kept = [each for each in known if each.after < store.revision] + unpack_errors(store.clock_errors)
     errors = [each._replace(last=min(each.last, store.revision)) for each in ended(kept, store.revision)]
-    store.engine.write([(CLOCK_ERRORS_KEY, pack_errors(errors))])
+    store.write_between_entries({CLOCK_ERRORS_KEY: pack_errors(errors)})
 
 
 def _with_alarm(error: ArchiveError, archive: Archive, generation: Generation) -> ArchiveError:

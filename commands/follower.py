@@ -44,12 +44,13 @@ from protocol.protobuf.rpc_pb2 import AuthUserListResponse, MemberListResponse, 
 from protocol.timeline import Origin, branched, unpack_lineage
 from protocol.types import ClusterId, Term
 from raft.configuration import founding_configuration
-from storage.engine.engine import delete_rows
+from storage.engine.engine import deletions
 from storage.engine.rocksdb import RocksEngine
-from storage.mvcc.records import LINEAGE_KEY, ORIGIN_KEY, STATE_KEY, pack_state, unpack_state
+from storage.mvcc.checksum import write_rows
+from storage.mvcc.records import LINEAGE_KEY, ORIGIN_KEY, STATE_KEY, unpack_state
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 from storage.snapshot_dirs import STORE_DIR
-from storage.source import begin_following
+from storage.source import following_rows
 
 SPARE_BYTES: Final = 512 << 20
 QUOTA_SHARE_MAX: Final = 0.95
@@ -249,10 +250,8 @@ def write_follower(target: Path, node: NewNode, position: Position, origin: Orig
         state, parent = unpack_state(engine.get(STATE_KEY)), unpack_lineage(engine.get(LINEAGE_KEY))
         last, term = LogPosition(state.term, state.applied), Term(state.term + TERM_MARGIN)
         lineage = branched(parent, origin, last, last.index, secrets.randbits(64), time.time_ns() // 1_000_000)
-        begin_following(engine, position.pack())
-        delete_rows(engine, SKIP_PREFIX, SKIP_END)
-        own = pack_state(state._replace(term=term))
-        engine.write([(STATE_KEY, own), (LINEAGE_KEY, msgpack.packb(lineage)), (ORIGIN_KEY, None)])
+        changes = following_rows(engine, position.pack()) | deletions(engine, SKIP_PREFIX, SKIP_END)
+        write_rows(engine, changes | {LINEAGE_KEY: msgpack.packb(lineage), ORIGIN_KEY: None}, state._replace(term=term))
         engine.flush()
     mark = LogMark(last.index, term, replace(founding_configuration(members), timelines=lineage).encode(), "")
     directory = DataDirectory(target, node.config, node.name, InitialCluster(ClusterId(position.cluster), members))

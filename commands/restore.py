@@ -62,12 +62,12 @@ from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.hash import hash_slices
 from storage.kept_data import KEPT_DIR
+from storage.mvcc.checksum import write_rows
 from storage.mvcc.records import (
     LINEAGE_KEY,
     REVISIONS_PER_S,
     STATE_KEY,
     VERSION_KEY,
-    pack_state,
     unpack_cluster_version,
     unpack_state,
 )
@@ -310,7 +310,7 @@ def restore_from_backup(
             state, version = unpack_state(engine.get(STATE_KEY)), unpack_cluster_version(engine.get(VERSION_KEY))
             # Or restores that never served would leave it a timeline that no lineage remembers.
             if source.lineage and version.number >= V0_4:
-                engine.write([(LINEAGE_KEY, msgpack.packb(source.lineage))])
+                write_rows(engine, {LINEAGE_KEY: msgpack.packb(source.lineage)})
             times = Times(state.unix_ms, highest_ms(engine, state), source.last_whole_ms)
             parent = unpack_lineage(engine.get(LINEAGE_KEY))
         first = replace(founding_configuration(node.founding.initial_members, version.number), is_held=version.is_held)
@@ -424,7 +424,7 @@ def snapshot_from_backup(source: Source, file: Path, bump: int | None) -> Restor
         with closing(RocksEngine(Path(work), STORE_DIR, StorageConfig())) as engine:
             term, index = source.last_whole  # where a cluster that starts from the file parts from the old one
             state = unpack_state(engine.get(STATE_KEY))._replace(term=term, applied=index)
-            engine.write([(STATE_KEY, pack_state(state))])
+            write_rows(engine, {}, state)
             write_snapshot(engine, Path(work), file, (index, source.last_whole_ms))
     return restored
 

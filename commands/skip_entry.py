@@ -21,6 +21,7 @@ from protocol.entries import Entry, EntryKind, entry_kind_name
 from protocol.errors import Corruption, StartRefused
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.checksum import write_rows
 from storage.mvcc.records import STATE_KEY, unpack_state
 from storage.skipped_entries import skip_row
 from storage.snapshot_dirs import STORE_DIR, is_installing
@@ -57,7 +58,7 @@ def skip_entry(directory: Path, index: int) -> str:
             entry = entries.get(index)
             if entry is None:
                 raise StartRefused(f"{directory}: has no entry {index}; its log ends at {reader.replay.last_index}")
-            engine.write([skip_row(entry)])
+            write_rows(engine, dict([skip_row(entry)]))
         finally:
             engine.close()
     return describe(entry)

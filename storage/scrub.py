@@ -4,7 +4,7 @@ from collections.abc import Callable, Generator
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from protocol.errors import RowsChanged
+from protocol.errors import RowsChanged, StoreDamaged
 from protocol.types import NO_MEMBER, ClusterId
 from protocol.versions import V0_4
 from storage.engine.engine import Engine, SliceBudget
@@ -47,6 +47,8 @@ def scrub_slices(open_engine: Callable[[str], Engine], path: str) -> Generator[N
             if budget.is_spent_by(row):
                 yield
         state = unpack_state(engine.get(STATE_KEY))
+        if checksum and engine.get(STATE_KEY) is None:
+            raise StoreDamaged("the store has rows, but no state")
         missing = (checksum - state.checksum) & CHECKSUM_MASK
         if missing and state.is_checksum_whole:
             raise RowsChanged(f"the store's checksum at entry {state.applied} shows that a row has changed or is lost")

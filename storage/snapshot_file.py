@@ -452,15 +452,14 @@ class StoreBuilder:
             checksum=self._checksum & CHECKSUM_MASK,
             is_checksum_whole=True,
         )
-        self._unwritten.changes[STATE_KEY] = pack_state(state)
-        self._write()
+        self._unwritten.engine.write([(STATE_KEY, pack_state(state))])
 
     def _write_some(self) -> None:
         if len(self._unwritten.changes) >= ROWS_PER_WRITE or self.built_bytes >= self._written_bytes + BYTES_PER_WRITE:
             self._write()
 
     def _write(self) -> None:
-        self._checksum += unversioned_checksum(self._unwritten.engine, self._unwritten.changes)
+        self._checksum += unversioned_checksum(self._unwritten.engine, self._unwritten.changes, {})
         self._unwritten.engine.write(self._unwritten.changes.items())
         self._unwritten.clear()
         self._written_bytes = self.built_bytes

@@ -9,7 +9,7 @@ from typing import Final
 from protocol.feed import Feed, SourceState
 from storage.alarms import ALARM_END, ALARM_PREFIX, AlarmStore
 from storage.dedup import AppliedBatches
-from storage.engine.engine import Engine, delete_rows
+from storage.engine.engine import Engine, deletions
 from storage.mvcc.records import META, WINDOW_END, WINDOW_PREFIX
 
 SOURCE_PREFIX: Final = META + b"source/"
@@ -54,9 +54,10 @@ class SourceStore:
         return self._state.model_copy(update=current)
 
 
-def begin_following(engine: Engine, position: bytes) -> None:
-    """Make the closed copy of a source's store that of a cluster which follows it from `position`."""
-    delete_rows(engine, SOURCE_PREFIX, SOURCE_END)
+def following_rows(engine: Engine, position: bytes) -> dict[bytes, bytes | None]:
+    """Return the changes that make the copy of a source's store that of a cluster which follows it from `position`."""
+    changes = deletions(engine, SOURCE_PREFIX, SOURCE_END)
     for key, row in [*engine.scan(ALARM_PREFIX, ALARM_END), *engine.scan(WINDOW_PREFIX, WINDOW_END)]:
-        engine.write([(key, None), (SOURCE_PREFIX + key, row)])
-    engine.write([(SOURCE_PREFIX, SourceState(is_following=True, position=position).pack())])
+        changes[key], changes[SOURCE_PREFIX + key] = None, row
+    changes[SOURCE_PREFIX] = SourceState(is_following=True, position=position).pack()
+    return changes

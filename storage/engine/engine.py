@@ -187,6 +187,11 @@ class Engine(Protocol):
         ...
 
 
+def deletions(engine: Engine, start: bytes, end: bytes) -> dict[bytes, bytes | None]:
+    """Return the changes that delete the few keys in `[start, end)`."""
+    return dict.fromkeys(engine.scan_keys(start, end))
+
+
 def delete_rows(engine: Engine, start: bytes, end: bytes) -> None:
     """Delete every key in `[start, end)`, in several writes if there are many."""
     keys = engine.scan_keys(start, end)

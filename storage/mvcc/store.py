@@ -22,7 +22,7 @@ from storage.dedup import AppliedBatches
 from storage.engine.engine import COMPACTION_MS, COMPACTION_PAUSE_MS, Engine
 from storage.engine.errors import decoding
 from storage.mvcc.apply import CommandHandlers, Result
-from storage.mvcc.checksum import unversioned_checksum
+from storage.mvcc.checksum import rows_checksum, unversioned_checksum
 from storage.mvcc.compaction import PendingPhysicalCompaction, compaction_slice
 from storage.mvcc.key_count import COUNTS_SAVED_EVERY_REVISIONS, KeyCount
 from storage.mvcc.listings import Listings
@@ -96,7 +96,9 @@ class MvccStore(CommandHandlers):
         self._early_writes = EarlyWrites(engine)
         writer = KeyWriter(engine, self._write_early, pending_bytes_max)
         writer.restore_sizes(state.size, min(state.size, state.size_in_use))
-        writer.checksum = state.checksum
+        # Before its first entry a store has no cluster version, and so no stored sum, but it can have a few rows.
+        writer.checksum = state.checksum if state.applied or state.is_checksum_whole else rows_checksum(engine)
+        self._window_checksums: dict[bytes, int] = {}
         self.is_checksum_whole = state.is_checksum_whole or not state.applied
         """As in `StoreState`."""
         super().__init__(engine, writer, state, cluster, member)
@@ -153,13 +155,13 @@ class MvccStore(CommandHandlers):
 
     def verified(self) -> None:
         """Record that this store is a witness of its own from now on."""
-        self._write_between_entries(self._with_origin(self._member))
+        self.write_between_entries(self._with_origin(self._member))
         self.is_received = False
 
     def note_source(self, member: MemberId) -> None:
         """Record from whom a copy without an origin has come, or it would be a witness when the version rises."""
         if self.origin == NO_MEMBER:
-            self._write_between_entries(self._with_origin(member, self.engine.database_id()))
+            self.write_between_entries(self._with_origin(member, self.engine.database_id()))
 
     def _with_origin(self, member: MemberId, kin: int = 0) -> dict[bytes, bytes | None]:
         self.origin, self.kin = member, kin
@@ -203,7 +205,7 @@ class MvccStore(CommandHandlers):
     def take_large_deletions(self) -> dict[int, int]:
         """Return and clear `large_deletions`, which has some. The last of them outlasts a restart."""
         taken, self._writer.large_deletions = self._writer.large_deletions, {}
-        self._write_between_entries({LARGE_DELETION_KEY: LARGE_DELETION.pack(*max(taken.items()))})
+        self.write_between_entries({LARGE_DELETION_KEY: LARGE_DELETION.pack(*max(taken.items()))})
         return taken
 
     @property
@@ -288,18 +290,18 @@ class MvccStore(CommandHandlers):
     def defragmented(self) -> None:
         """Record that the engine was rewritten, so `size` falls to `size_in_use`."""
         self._writer.defragmented()
-        self._write_between_entries({})
+        self.write_between_entries({})
 
     def correct_size(self, excess_bytes: int) -> None:
         """Take off what a scrub has found counted too much; or add, if that is negative."""
         self._writer.restore_sizes(self.size - excess_bytes, max(0, self.size_in_use - excess_bytes))
-        self._write_between_entries({})
+        self.write_between_entries({})
 
     def complete_checksum(self, missing: int) -> None:
         """Add what a scrub has found beyond a checksum that was not whole."""
         self._writer.checksum += missing
         self.is_checksum_whole = True
-        self._write_between_entries({})
+        self.write_between_entries({})
 
     def _apply_configuration(self, entry: Entry) -> None:
         version = cluster_version_of(entry.data)
@@ -352,10 +354,10 @@ class MvccStore(CommandHandlers):
         writer = self._writer
         unwritten = writer.unwritten
         assert writer.main <= self.revision or not writer.sub, "an opening would undo versions above the revision"
-        writer.checksum += unversioned_checksum(self.engine, unwritten.changes)
-        unwritten.changes[STATE_KEY] = pack_state(self.state())
         if self.revision - self._counts_revision >= COUNTS_SAVED_EVERY_REVISIONS:
             unwritten.changes.update(self._rows_of_counts())
+        writer.checksum += unversioned_checksum(self.engine, unwritten.changes, self._window_checksums)
+        unwritten.changes[STATE_KEY] = pack_state(self.state())
         made = self.clock()
         self.engine.write(unwritten.changes.items())
         if self._early_writes.has_replaced_rows:
@@ -370,16 +372,17 @@ class MvccStore(CommandHandlers):
         writer.trim_cache()
         writer.keys.split_large_blocks(self.engine)
 
-    def _write_between_entries(self, changes: dict[bytes, bytes | None]) -> None:
+    def write_between_entries(self, changes: dict[bytes, bytes | None]) -> None:
+        """Write rows with the state and its checksum. The caller has counted those that are versions of keys."""
         assert not self._writer.unwritten.changes, "the state would count changes that are not written with it"
-        self._writer.checksum += unversioned_checksum(self.engine, changes)
+        self._writer.checksum += unversioned_checksum(self.engine, changes, self._window_checksums)
         changes[STATE_KEY] = pack_state(self.state())
         self.engine.write(changes.items())
 
     def _write_early(self) -> None:
         """Write the versions and directories made so far, which limits the memory that one entry needs."""
         changes = self._writer.unwritten.take(EARLY_TABLES)
-        self._writer.checksum += unversioned_checksum(self.engine, changes)
+        self._writer.checksum += unversioned_checksum(self.engine, changes, self._window_checksums)
         self._early_writes.write(changes, self.applied)
         if self.on_commit is not None:
             self.on_commit(changes)
@@ -428,7 +431,7 @@ class MvccStore(CommandHandlers):
         if self._counts_revision < self.compacted:
             # The log now has gaps up to here, so older counts could not be updated from it.
             step.changes.update(self._rows_of_counts())
-        self._write_between_entries(step.changes | self.keys.count_compacted(step.history_bytes))
+        self.write_between_entries(step.changes | self.keys.count_compacted(step.history_bytes))
         ended_at = self.clock()
         self._timings.note(COMPACTION_PAUSE_MS, (ended_at - began) * 1000)
         if not self.compacting:
@@ -445,7 +448,7 @@ class MvccStore(CommandHandlers):
     def save_counts(self) -> None:
         """Write the key counts, so that the store opens faster."""
         if self._counts_revision != self.revision:
-            self._write_between_entries(self._rows_of_counts())
+            self.write_between_entries(self._rows_of_counts())
 
     def _rows_of_counts(self) -> dict[bytes, bytes | None]:
         self._counts_revision = self.revision

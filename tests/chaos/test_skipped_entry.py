@@ -12,6 +12,10 @@ from clusters import ROOT, Cluster, wait_until
 
 from actd import Put
 from actd.errors import ActdError
+from config.cluster import StorageConfig
+from storage.engine.rocksdb import RocksEngine
+from storage.snapshot_dirs import STORE_DIR
+from testing.simulator.storage.store_driver import has_right_checksum
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 FAULTY = """
@@ -93,5 +97,8 @@ def test_skipped_entry_lets_members_continue_with_equal_stores(
         cluster.await_serving(name)
     assert len(set(cluster.hashes(revision).values())) == 1
     cluster.stop()
+    for name in cluster.names:
+        with contextlib.closing(RocksEngine(cluster.data / name, STORE_DIR, StorageConfig(), read_only=True)) as engine:
+            assert has_right_checksum(engine), "or all members would stop at their next scrub"
     assert "has applied entry" in skip(cluster.data / "n2", index).stderr
     assert "has no entry 999999" in skip(cluster.data / "n2", "999999").stderr

@@ -289,7 +289,7 @@ def test_unverified_copy_is_kept_as_a_witness(*, is_of_leader: bool) -> None:
 
 def set_origin(node: SimNode, source: SimNode) -> None:
     store = store_of(node)
-    store._write_between_entries(store._with_origin(source.member))
+    store.write_between_entries(store._with_origin(source.member))
     store.engine.flush()
 
 

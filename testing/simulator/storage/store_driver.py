@@ -38,13 +38,12 @@ from protocol.types import ClusterId, Incarnation, Index, MemberId, Revision, Te
 from protocol.v2 import V2Action, V2Command, V2Read, encode_v2_command, encode_v2_read
 from storage.engine.engine import Engine
 from storage.mvcc.apply import Result
-from storage.mvcc.checksum import row_checksum
+from storage.mvcc.checksum import rows_checksum
 from storage.mvcc.encoding import can_reply_early, early_put_results, header_prefix
 from storage.mvcc.reads import ReadJob, advance_read, begin_authorized_read, begin_read
 from storage.mvcc.records import (
     ATTACHMENT,
     ATTACHMENT_END,
-    CHECKSUM_MASK,
     KV,
     KV_END,
     LOG,
@@ -153,14 +152,16 @@ def check_stubs(store: MvccStore) -> None:
         assert row == engine.get(log_key(*main_and_sub(row))), f"{row_key!r} differs from its row in the log"
 
 
-def rows_checksum(engine: Engine) -> int:
-    return sum(row_checksum(*row) for row in engine.scan(b"", b"\xff")) & CHECKSUM_MASK
-
-
 def check_checksum(engine: Engine) -> None:
     """Assert that each write has kept the store's checksum, or all members would halt at their next scrub."""
     state = unpack_state(engine.get(STATE_KEY))
     assert not state.is_checksum_whole or state.checksum == rows_checksum(engine), "the rows add up"
+
+
+def has_right_checksum(engine: Engine) -> bool:
+    """Return whether the store has a whole checksum, and its rows add up to that."""
+    state = unpack_state(engine.get(STATE_KEY))
+    return state.is_checksum_whole and state.checksum == rows_checksum(engine)
 
 
 def hide_from_checksum(engine: Engine, store: MvccStore | None = None) -> None:
@@ -169,7 +170,7 @@ def hide_from_checksum(engine: Engine, store: MvccStore | None = None) -> None:
     if state.is_checksum_whole:
         engine.write([(STATE_KEY, pack_state(state._replace(checksum=rows_checksum(engine))))])
     if store is not None:
-        store._writer.checksum = rows_checksum(engine)
+        store._writer.checksum, store._window_checksums = rows_checksum(engine), {}
         store._writer._recent_versions, store._writer._older_versions = {}, {}
 
 

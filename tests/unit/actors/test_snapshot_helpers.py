@@ -26,6 +26,7 @@ from protocol.node import NodeIdentity
 from protocol.types import ClusterId, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft.configuration import Configuration
 from storage.engine.engine import Engine, Timings
+from storage.mvcc.records import STATE_KEY
 from storage.snapshot_dirs import RECEIVED_FILE, STORE_DIR, partial_path, replace_store, snapshot_path, stage_path
 from testing.simulator.storage.power_cut_disk import SimDisk
 
@@ -306,7 +307,7 @@ def test_source_that_meets_a_bad_sector_looks_for_damage(number: int, monkeypatc
 
 def test_sender_waits_for_as_long_as_the_receiver_reads() -> None:
     transfer = Transfer()
-    transfer.copy.scan_for_damage.return_value = [(b"k", bytes(1 << 20))] * 100
+    transfer.copy.scan_for_damage.return_value = [(STATE_KEY, bytes(1 << 20))] * 100  # the only row that adds nothing
     transfer.answer(transfer.deliver(chunks_of(transfer)))
     for _ in range(200):
         transfer.now = Millis(transfer.now + 1000)

@@ -478,7 +478,7 @@ def test_a_jump_after_a_restore_to_an_earlier_moment_leaves_the_times_of_the_par
 def test_a_store_from_a_snapshot_doubts_the_times_before_its_last_one() -> None:
     story = Story()
     world = story.world
-    world.store.engine.write([(LINEAGE_KEY, b"\x90")])
+    world.store.write_between_entries({LINEAGE_KEY: b"\x90"})
     story.write(3)
     file = BoltFile(b"".join(etcd_file(world.store.engine).pieces()))
     engine = SimEngine(world.disk, "from a file")
@@ -494,7 +494,7 @@ def test_a_store_from_a_snapshot_doubts_the_times_before_its_last_one() -> None:
 
 def test_a_snapshot_has_the_highest_time_although_it_was_taken_back() -> None:
     story = Story()
-    story.world.store.engine.write([(LINEAGE_KEY, b"\x90")])
+    story.world.store.write_between_entries({LINEAGE_KEY: b"\x90"})
     story.write(3)
     story.write(1, -HOUR_MS)
     file = BoltFile(b"".join(etcd_file(story.world.store.engine).pieces()))

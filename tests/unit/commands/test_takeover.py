@@ -32,6 +32,7 @@ from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.records import KV, KV_END, STATE_KEY, unpack_state, value_of
 from storage.snapshot_dirs import STORE_DIR
 from storage.v2.nodes import find_node
+from testing.simulator.storage.store_driver import has_right_checksum
 
 CONFIG = plan(read_settings((), {}, str), lambda _: frozenset(), has_data=True).config
 WRITES = [put(index, b"key%d" % (index % 3)) for index in range(4, 9)]
@@ -41,6 +42,7 @@ def values(directory: Path) -> dict[bytes, bytes]:
     """Return the pairs in a node's store."""
     engine = RocksEngine(directory, STORE_DIR, CONFIG.storage, read_only=True)
     found = {key[1:]: value_of(record) for key, record in engine.scan(KV, KV_END)}
+    assert has_right_checksum(engine)
     engine.close()
     return found
 
@@ -91,6 +93,7 @@ def test_takeover_keeps_ids_members_and_alarms(tmp_path: Path) -> None:
     take_over(directory, CONFIG)
     engine = RocksEngine(directory, STORE_DIR, CONFIG.storage, read_only=True)
     assert list(AlarmStore(engine).raised) == [(rpc.AlarmType.NOSPACE, 1), (rpc.AlarmType.CORRUPT, 5)]
+    assert has_right_checksum(engine)
     engine.close()
     node = DataDirectory(directory, CONFIG, "default", founding=CONFIG.founding())
     node.open()

@@ -1,22 +1,35 @@
 """The store's checksum shows a row that has changed or is lost, without another store."""
 
 import random
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext, suppress
+from unittest.mock import Mock
 
 import pytest
 
-from backup.replay import finish
-from protocol.entries import EntryKind
+from actors.runtime.actor import Source
+from actors.snapshot_transfer import SnapshotReceiver
+from backup.replay import begin_new_cluster, finish
+from protocol.entries import EntryKind, GrantedLease
 from protocol.errors import RowsChanged, StoreDamaged
+from protocol.messages.peer import OfferSnapshot, SnapshotChunk
 from protocol.protobuf import rpc_pb2 as rpc
+from protocol.types import Index, LeaseId, Millis
 from protocol.v2 import V2Action, V2Command
 from protocol.versions import V0_4
 from raft.configuration import Configuration
-from storage.mvcc.records import AUTH_KEY, KV, LOG, META, STATE_KEY, VALUE
+from storage.alarms import ALARM_PREFIX
+from storage.dedup import BatchWindow, window_key
+from storage.mvcc.checksum import write_rows
+from storage.mvcc.records import COUNTS_KEY, DOUBT_PREFIX, JUMP_KEY, KV, LOG, META, STATE_KEY, VALUE, WINDOW_PREFIX
 from storage.scrub import Recount, scrub_slices
+from storage.skipped_entries import SKIP_PREFIX
+from storage.snapshot_dirs import stage_path
+from storage.source import following_rows
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import StoreDriver
+from testing.simulator.storage.store_driver import MEMBER, StoreDriver
 
 LARGE = b"balance=100" * 100
 
@@ -32,9 +45,12 @@ def rise(driver: StoreDriver) -> StoreDriver:
 
 
 def scrub(driver: StoreDriver, changes: dict[bytes, bytes | None] | None = None) -> Recount:
-    copy = SimEngine(SimDisk(random.Random(0)), "copy")
-    copy.write((dict(driver.store.engine.scan(b"", b"\xff")) | (changes or {})).items())
-    return finish(scrub_slices(lambda _path: copy, ""))
+    def open_copy(_path: str) -> SimEngine:
+        copy = SimEngine(SimDisk(random.Random(0)), "copy")
+        copy.write((dict(driver.store.engine.scan(b"", b"\xff")) | (changes or {})).items())
+        return copy
+
+    return finish(scrub_slices(open_copy, ""))
 
 
 def falsify(driver: StoreDriver, table: bytes) -> None:
@@ -43,30 +59,123 @@ def falsify(driver: StoreDriver, table: bytes) -> None:
     driver.check = lambda: None  # type: ignore[method-assign]
 
 
-def test_scrub_finds_any_row_that_is_changed_or_lost() -> None:
+def full_driver() -> StoreDriver:
+    """Return a store that has rows in all tables."""
     driver = rise(new_driver())
     driver.unix_ms = 1_800_000_000_000
     driver.do(rpc.AuthUserAddRequest(name="u", options={"no_password": True}), rpc.AuthRoleAddRequest(name="r"))
     driver.grant(7)
     for value in (b"small", LARGE):
         driver.put(b"lock", value, lease=7)
-    driver.put(b"gone")
-    driver.delete(b"gone")
+    driver.grant(8)
+    driver.put(b"gone", lease=8)
+    driver.upkeep(expired=[GrantedLease(LeaseId(8), Index(driver.store.applied - 1))])
     driver.v2(V2Command(V2Action.SET, b"/d/k", b"v", expires_ns=10**18, now_ns=1))
-    assert scrub(driver) == (0, None)
-    rows = [(key, row) for key, row in driver.store.engine.scan(b"", b"\xff") if key == AUTH_KEY or key[:1] != META]
-    assert {key[:1] for key, _ in rows} == {bytes([table]) for table in b"Badeklmprtuvw"}
-    for key, row in rows:
-        for changed in (None, row[:-1] + bytes([row[-1] ^ 1]) if row else b"x"):
-            with pytest.raises(StoreDamaged):
-                scrub(driver, {key: changed})
-        with pytest.raises(StoreDamaged):
-            scrub(driver, {key: None, key[:-1] + bytes([key[-1] ^ 64]): row})
+    driver.is_doubtful = True
+    driver.alarm(rpc.AlarmRequest.ACTIVATE, rpc.NOSPACE, 1)
+    driver.store.save_counts()
+    return driver
+
+
+def prefixes() -> set[bytes]:
+    """Return each first byte, and each name in the table of the store's own state that any module has."""
+    modules = [module for name, module in sys.modules.items() if name.startswith("storage.")]
+    names = {value for module in modules for value in vars(module).values() if isinstance(value, bytes)}
+    return {bytes([first]) for first in range(255)} | {name for name in names if name.startswith(META)}
+
+
+def wrong_rows(rows: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes | None]]:
+    """Yield changes that each alter, drop, move or add one row."""
+    for key, row in rows.items():
+        yield {key: None}
+        yield {key: row + b"\0"}
+        yield {key: None, key[:-1] + bytes([key[-1] ^ 64]): row}
+        yield {key + b"\0": row}
+        # The last byte of the state says whether it has a checksum. Without one, the next scrub makes it.
+        for at in range(len(row) - (key == STATE_KEY)):
+            if at < 40 or at > len(row) - 40:
+                yield {key: row[:at] + bytes([row[at] ^ 1]) + row[at + 1 :]}
+    for prefix in sorted(prefixes()):
+        yield {prefix + b"added": b""}
+        if prefix not in rows:
+            yield {prefix: b"added"}
+
+
+def test_scrub_refuses_any_row_of_any_table_that_is_changed_lost_or_added() -> None:
+    driver = full_driver()
+    assert scrub(driver) == Recount(0, None)
+    rows = dict(driver.store.engine.scan(b"", b"\xff"))
+    assert {key[0] for key in rows} == set(b"Badeklmprtuvwx")
+    for prefix in (COUNTS_KEY, WINDOW_PREFIX, ALARM_PREFIX, DOUBT_PREFIX, JUMP_KEY):
+        assert prefix in prefixes()
+        assert any(key.startswith(prefix) for key in rows)
+    passed = []
+    for changes in wrong_rows(rows):
+        with suppress(StoreDamaged):
+            scrub(driver, changes)
+            passed.append(changes)
+    assert not passed
+
+
+def test_receiver_refuses_a_changed_lost_or_added_row_of_each_table() -> None:
+    rows = dict(full_driver().store.engine.scan(b"", b"\xff"))
+
+    def is_staged(changes: dict[bytes, bytes | None]) -> bool:
+        disk, identity = SimDisk(random.Random(0)), Mock()
+        engine = SimEngine(disk, "copy")
+        engine.write((rows | changes).items())
+        engine.close()
+        configuration = Configuration((1,), version=V0_4).encode()
+        offer = OfferSnapshot(transfer=1, name="s", index=1, term=1, configuration=configuration, files=(("f", 0, 0),))
+        receiver = SnapshotReceiver(identity, disk, lambda _path: SimEngine(disk, "copy"), dict(offer) | {"sender": 2})
+        for message in (offer, SnapshotChunk(transfer=1, chunk_number=0, file=0, offset=0, data=b"")):
+            receiver.handle(message, Source("raft"), Millis(0))
+        while receiver.deadline == 0:
+            receiver.wake(Millis(0))
+        return disk.exists(stage_path("s"))
+
+    assert is_staged({})
+    for key, row in rows.items():
+        for changes in ({key: None}, {key: b"\x07" + row[1:]}, {key + b"\0": row}):
+            assert not is_staged(dict(changes)), changes
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_wrong_window_shows_after_the_next_batch_only_if_it_was_read(*, is_restarted: bool) -> None:
+    driver = rise(new_driver())
+    driver.put(b"a")
+    driver.check = lambda: None  # type: ignore[method-assign]
+    driver.store.engine.write([(window_key(MEMBER), BatchWindow(1, 1, 3).pack())])
+    if is_restarted:
+        driver.restart(crash=True)
+    driver.put(b"b")
+    with pytest.raises(RowsChanged) if is_restarted else nullcontext():
+        scrub(driver)
+
+
+def test_store_that_was_flushed_before_its_first_entry_has_its_checksum() -> None:
+    driver = new_driver()
+    driver.store.save_counts()
+    driver.restart(crash=True)
+    assert (scrub(rise(driver)), driver.store.is_checksum_whole) == (Recount(0, None), True)
+
+
+def test_restored_store_and_the_follower_that_is_made_from_it_keep_their_checksum() -> None:
+    driver = full_driver()
+    engine = driver.store.engine
+    write_rows(engine, following_rows(engine, b"position"))
+    driver.restart(crash=True)
+    assert (scrub(driver), driver.store.follows) == (Recount(0, None), True)
+    assert begin_new_cluster(driver.store, 9, 10**9, 0).is_checksum_whole
+    assert scrub(driver) == Recount(0, None)
+
+
+def test_rows_that_a_command_writes_leave_the_state_of_an_older_store_as_release_0_3_reads_it() -> None:
+    driver = new_driver()
+    driver.put(b"a")
     state = driver.store.engine.get(STATE_KEY)
-    assert state is not None
-    for at in range(len(state) - 1):
-        with pytest.raises(StoreDamaged):
-            scrub(driver, {STATE_KEY: state[:at] + bytes([state[at] ^ 1]) + state[at + 1 :]})
+    write_rows(driver.store.engine, {SKIP_PREFIX + bytes(16): b""})
+    assert driver.store.engine.get(STATE_KEY) == state
 
 
 @pytest.mark.parametrize("table", [KV, LOG])
@@ -109,4 +218,4 @@ def test_scrub_completes_the_checksum_of_an_older_store_beside_writes() -> None:
     driver.delete(b"old")
     driver.restart(crash=True)
     driver.store.complete_checksum(missing)
-    assert (scrub(driver), driver.store.state().is_checksum_whole) == ((0, None), True)
+    assert (scrub(driver), driver.store.state().is_checksum_whole) == (Recount(0, None), True)

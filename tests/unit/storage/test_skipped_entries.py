@@ -6,6 +6,7 @@ from protocol.commands import CommandKind, Origin, encode_batch
 from protocol.entries import Entry, EntryKind
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Incarnation, Index, MemberId, Term
+from storage.mvcc.checksum import write_rows
 from storage.skipped_entries import skip_row
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
@@ -22,7 +23,7 @@ def put(index: int, term: int = 1, *, data: bytes = b"") -> Entry:
 def test_skipped_entry_and_its_duplicate_change_nothing() -> None:
     disk = SimDisk(random.Random(0))
     driver = StoreDriver(lambda: SimEngine(disk, "store"))
-    driver.store.engine.write([skip_row(put(1)), skip_row(put(3, data=b"garbage"))])
+    write_rows(driver.store.engine, dict([skip_row(put(1)), skip_row(put(3, data=b"garbage"))]))
     driver.restart()
     for entry in (put(1), put(2), put(3, data=b"garbage")):
         assert driver.store.apply(entry) is None
@@ -35,7 +36,7 @@ def test_skipped_entry_and_its_duplicate_change_nothing() -> None:
 def test_row_skips_only_entry_of_its_term() -> None:
     disk = SimDisk(random.Random(0))
     driver = StoreDriver(lambda: SimEngine(disk, "store"))
-    driver.store.engine.write([skip_row(put(1, term=1))])
+    write_rows(driver.store.engine, dict([skip_row(put(1, term=1))]))
     driver.restart()
     driver.store.apply(put(1, term=2))
     assert driver.range(b"a").response.count == 1
