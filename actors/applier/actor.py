@@ -603,6 +603,8 @@ class ApplierActor:
         store = self._require_store()
         if recount.missing_checksum is not None:
             store.complete_checksum(recount.missing_checksum)
+        if recount.was_misread:
+            self._emit([Log("warning", "store_misread", {"remedy": "check the memory and the disk of this machine"})])
         if recount.excess_bytes:
             store.correct_size(recount.excess_bytes)
             log = Log("warning", "store_size_corrected", {"excess_bytes": recount.excess_bytes})

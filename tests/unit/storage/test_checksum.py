@@ -4,6 +4,7 @@ import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
+from itertools import chain, repeat
 from unittest.mock import Mock
 
 import pytest
@@ -12,7 +13,7 @@ from actors.runtime.actor import Source
 from actors.snapshot_transfer import SnapshotReceiver
 from backup.replay import begin_new_cluster, finish
 from protocol.entries import EntryKind, GrantedLease
-from protocol.errors import RowsChanged, StoreDamaged
+from protocol.errors import DiskFailed, RowsChanged, StoreDamaged
 from protocol.messages.peer import OfferSnapshot, SnapshotChunk
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Millis
@@ -44,10 +45,13 @@ def rise(driver: StoreDriver) -> StoreDriver:
     return driver
 
 
-def scrub(driver: StoreDriver, changes: dict[bytes, bytes | None] | None = None) -> Recount:
+def scrub(driver: StoreDriver, *passes: dict[bytes, bytes | None]) -> Recount:
+    """Scrub the store with other changes in each pass; the last ones stay."""
+    remaining = chain(passes, repeat(passes[-1] if passes else {}))
+
     def open_copy(_path: str) -> SimEngine:
         copy = SimEngine(SimDisk(random.Random(0)), "copy")
-        copy.write((dict(driver.store.engine.scan(b"", b"\xff")) | (changes or {})).items())
+        copy.write((dict(driver.store.engine.scan(b"", b"\xff")) | next(remaining)).items())
         return copy
 
     return finish(scrub_slices(open_copy, ""))
@@ -219,3 +223,20 @@ def test_scrub_completes_the_checksum_of_an_older_store_beside_writes() -> None:
     driver.restart(crash=True)
     driver.store.complete_checksum(missing)
     assert (scrub(driver), driver.store.state().is_checksum_whole) == (Recount(0, None), True)
+
+
+def test_mismatch_counts_only_if_a_second_pass_finds_the_same() -> None:
+    driver = full_driver()
+    assert scrub(driver, {KV + b"lock": None}, {}) == Recount(0, None, was_misread=True)
+    with pytest.raises(DiskFailed, match="different rows"):
+        scrub(driver, {KV + b"lock": None}, {JUMP_KEY: None})
+    with pytest.raises(RowsChanged):
+        scrub(driver, {KV + b"lock": None}, {KV + b"lock": None})
+
+
+def test_one_wrong_read_does_not_enter_the_checksum_of_an_older_store() -> None:
+    driver = new_driver()
+    driver.put(b"old")
+    driver.restart(crash=True)
+    with pytest.raises(DiskFailed, match="different rows"):
+        scrub(rise(driver), {KV + b"old": None}, {})
