@@ -67,7 +67,7 @@ class SnapshotExporter:
             piece = next(self._exports[name], None)
         except (DiskFailed, Corruption) as error:
             failed = Log("error", "snapshot_failed", {"name": name, "reason": str(error)})
-            found = [Send("applier", CheckpointDamaged(reason=str(error)))] * isinstance(error, StoreDamaged)
+            found = [Send("applier", CheckpointDamaged.of(name, error))] if isinstance(error, StoreDamaged) else []
             return [failed, *found, Send("gateway", ExportFailed(name=name, is_damaged=bool(found)))]
         except Exception as error:  # noqa: BLE001 - only this export fails
             errors = InternalErrors(ActorMetrics())  # the gateway counts it

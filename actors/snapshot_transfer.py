@@ -25,7 +25,7 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send, SendPeer
 from protocol import codec
-from protocol.errors import Corruption, DiskFailed, PeerFault, RowsChanged
+from protocol.errors import Corruption, DiskFailed, PeerFault
 from protocol.message import Message
 from protocol.messages import lifecycle, peer, raft_applier
 from protocol.node import NodeIdentity
@@ -286,8 +286,7 @@ class SnapshotSender:
     def _end_unreadable(self, error: DiskFailed | Corruption) -> list[Effect]:
         ended = self._end(delivered=False, reason=str(error))
         if isinstance(error, Corruption):
-            found = raft_applier.CheckpointDamaged(reason=str(error), has_changed_rows=isinstance(error, RowsChanged))
-            return [Send("raft", found), *ended]
+            return [Send("raft", raft_applier.CheckpointDamaged.of(self._snapshot, error)), *ended]
         return ended
 
     def _end(self, *, delivered: bool, reason: str) -> list[Effect]:

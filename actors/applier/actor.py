@@ -466,6 +466,7 @@ class ApplierActor:
         store.is_received = self._damage.is_received
         self._is_store_lost = self._is_store_empty = self._is_walk_blocked = False
         self._walk_began = None
+        self._checkpoints.of_store.clear()
         self._event_publisher.store_opened(store)
         self._scrub.store_opened(self._scheduler.now)
         self._scrub.complete_checksum(store, self._scheduler.now)
@@ -543,6 +544,8 @@ class ApplierActor:
         return [Send("raft", StoreDamageFound(damage=damage)), *self._scrub.stop()]
 
     def _on_checkpoint_damaged(self, message: CheckpointDamaged) -> list[Effect]:
+        if message.name not in self._checkpoints.of_store:
+            return []  # it is of an earlier store, or its files were deleted under the reader
         return (self._on_changed_rows if message.has_changed_rows else self._on_unreadable)(message.reason)
 
     def _on_changed_rows(self, reason: str) -> list[Effect]:

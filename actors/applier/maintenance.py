@@ -126,6 +126,8 @@ class Checkpoints:
         self.on_scrub_checkpoint: Callable[[str, bool], list[Effect]] = lambda name, _has_failed: self.delete(name)
         self.flushing = 0
         """The number of flushes and checkpoints whose result the applier has not got yet."""
+        self.of_store: set[str] = set()
+        """The checkpoints of the present store that are not deleted; cleared by whoever replaces it."""
         self.exports = SnapshotExports(self.begin, self.delete)
         self._disk = disk
         self._store = store
@@ -160,6 +162,7 @@ class Checkpoints:
     def delete(self, name: str) -> list[Effect]:
         """Return the job that deletes a checkpoint: it can have the last links to gigabytes."""
         disk = self._disk
+        self.of_store.discard(name)
 
         def job() -> Message:
             with suppress(DiskFailed):  # the next start deletes what is left
@@ -173,6 +176,7 @@ class Checkpoints:
         disk, path = self._disk, snapshot_path(name)
         try:
             store = self._store()
+            self.of_store.add(name)
             store.save_counts()
             with decoding(store.engine):
                 terms = terms_of(store.engine, store.term)

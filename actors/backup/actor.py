@@ -35,10 +35,10 @@ from config.backup import BackupConfig
 from protocol.clocks import unpack_errors
 from protocol.documents.status import BackupProgress
 from protocol.entries import INCONSISTENT_STORE, Entry, MemberHash, time_of
-from protocol.errors import Corruption, DiskFailed, NodeError
+from protocol.errors import Corruption, DiskFailed, NodeError, RowsChanged
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
-from protocol.messages.raft_applier import BuildSnapshot, DropSnapshot
+from protocol.messages.raft_applier import BuildSnapshot, CheckpointDamaged, DropSnapshot
 from protocol.messages.raft_backup import (
     BACKUP,
     VERIFIED_SUFFIX,
@@ -817,6 +817,9 @@ class BackupActor:
                 is_old_version=self._is_old_version,
             )
             yield from step_by_step(steps, check_space)
+        except RowsChanged as error:
+            self._tasks.tell_raft(CheckpointDamaged.of(self._checkpoint, error))
+            raise
         finally:
             self._tasks.tell_raft(DropSnapshot(name=self._checkpoint))
         self._tasks.log("info", "backup_copied", index=point.index, revision=point.revision)

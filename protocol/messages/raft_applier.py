@@ -5,6 +5,7 @@ The helper processes that send and receive snapshots use some of them too.
 
 from protocol.damage import RepairStory, StoreDamage
 from protocol.entries import Entry, LogMark
+from protocol.errors import Corruption, RowsChanged
 from protocol.message import LocalMessage
 from protocol.types import NO_MEMBER, Index, MemberId, Millis, Revision, Term
 
@@ -61,11 +62,17 @@ class MarksChanged(LocalMessage):
 
 
 class CheckpointDamaged(LocalMessage):
-    """To the applier, from a helper that reads a checkpoint: that, and so the store, is damaged."""
+    """To the applier, from a helper that reads a checkpoint: that, and so its store, is damaged."""
 
+    name: str
+    """That of the checkpoint. The store from which it was made can have been replaced since."""
     reason: str
     has_changed_rows: bool = False
     """As `RowsChanged`; otherwise a block is unreadable."""
+
+    @classmethod
+    def of(cls, name: str, error: Corruption) -> CheckpointDamaged:
+        return cls(name=name, reason=str(error), has_changed_rows=isinstance(error, RowsChanged))
 
 
 class StoreJobFailed(LocalMessage):

@@ -37,11 +37,13 @@ from protocol.messages.gateway_applier import (
     ReadsServed,
     StoreCompared,
     StoreProgressed,
+    StoreWasWrong,
 )
 from protocol.messages.lifecycle import ActorStarted, HelperEnded, StopActor
 from protocol.messages.raft_applier import (
     ApplyEntries,
     BuildSnapshot,
+    CheckpointDamaged,
     DropSnapshot,
     EntriesApplied,
     FlushStore,
@@ -764,6 +766,25 @@ def test_outvoted_store_stays_a_finding_because_the_others_can_have_one_wrong_en
     RocksEngine(node.root, "stage/s", StorageConfig()).close()
     [installed] = sent(node.turn(InstallSnapshot(stage="s", index=Index(0), term=Term(0))), SnapshotInstalled)
     assert (node.root / installed.repair.kept / "unshared.json").exists()
+
+
+@pytest.mark.parametrize("since", ["nothing", "deletion", "replacement"])
+@pytest.mark.parametrize("has_changed_rows", [False, True])
+def test_report_of_damage_counts_only_for_the_store_that_was_read(
+    node: Node, tmp_path: Path, since: str, *, has_changed_rows: bool
+) -> None:
+    node.apply(node.puts(b"a"))
+    node.turn(BuildSnapshot(name="read"))
+    node.run_background()
+    if since == "deletion":
+        node.turn(DropSnapshot(name="read"))
+    if since == "replacement":
+        index = stage_snapshot(node, tmp_path, "s")
+        assert sent(node.turn(InstallSnapshot(stage="s", index=index, term=Term(2))), SnapshotInstalled)
+    effects = node.turn(CheckpointDamaged(name="read", reason="wrong", has_changed_rows=has_changed_rows))
+    is_closed = has_changed_rows and since == "nothing"
+    assert len(sent(effects, StoreDamageFound)) == (since == "nothing")
+    assert (len(sent(effects, StoreWasWrong)), node.actor.store is None) == (is_closed, is_closed)
 
 
 def next_scrub(node: Node) -> list[Effect]:

@@ -26,7 +26,7 @@ from config.backup import BackupConfig
 from protocol.entries import Entry, EntryKind, MemberHash
 from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
-from protocol.messages.raft_applier import BuildSnapshot
+from protocol.messages.raft_applier import BuildSnapshot, CheckpointDamaged, DropSnapshot
 from protocol.messages.raft_backup import (
     BackupCheckpointBuilt,
     BackupReported,
@@ -38,7 +38,7 @@ from protocol.messages.raft_backup import (
 )
 from protocol.timeline import Origin
 from protocol.types import Index, MemberId, Millis, Term
-from storage.mvcc.records import KV, LOG
+from storage.mvcc.records import KV, LOG, STATE_KEY, pack_state
 from storage.snapshot_dirs import snapshot_path
 from testing.simulator.storage.faulty_bucket import MemoryBucket
 from testing.simulator.storage.memory_engine import SimEngine
@@ -446,6 +446,23 @@ def test_only_voter_copies_no_wrong_store(tables: tuple[bytes, ...], problem: st
     failures = [each for each in leader.run(3000, built) if isinstance(each, Log) and each.event == "backup_failed"]
     assert [problem in str(each.fields["reason"]) for each in failures] == [True] * bool(problem)
     assert len(store.archive.catalog().histories[GENERATION].copies) == (1 if problem else 2)
+
+
+def test_changed_row_is_reported_before_its_checkpoint_is_dropped() -> None:
+    leader = Leader(GENERATION.began_ms)
+    store, engine = leader.store, leader.store.store.engine
+    state = store.store.state()._replace(checksum=1, is_checksum_whole=True)
+    engine.write([(STATE_KEY, pack_state(state))])
+    store.archive.write_note(GENERATION, "wanted", 1)
+    store.disk.make_dir(snapshot_path("backup-1"))
+    assert engine.checkpoint(snapshot_path("backup-1"))()
+    leader.run(500)
+    effects = leader.run(3000, BackupCheckpointBuilt(name="backup-1", index=store.point.index, term=store.point.term))
+    told = [each.message for each in effects if isinstance(each, Send)]
+    found, dropped = [each for each in told if isinstance(each, CheckpointDamaged | DropSnapshot)]
+    assert isinstance(found, CheckpointDamaged)
+    assert (found.name, found.has_changed_rows, dropped) == ("backup-1", True, DropSnapshot(name="backup-1"))
+    assert len(store.archive.catalog().histories[GENERATION].copies) == 1
 
 
 @pytest.mark.parametrize(("has_won", "is_successor"), [(True, True), (True, False), (False, True)])
