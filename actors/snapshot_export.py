@@ -3,17 +3,19 @@
 This is a process of its own, so that the applier and clients do not wait for it. It serves all exports of its node in
 turn, and writes nothing to the disk.
 Invariant: it reads a piece only when the gateway has asked for it, so an export needs the memory of one piece.
+The last piece follows a scrub of the checkpoint, because a restore would give a changed row a new checksum.
 """
 
 from collections.abc import Callable, Generator
 from contextlib import closing
+from itertools import islice
 from typing import Final
 
 from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from actors.runtime.internal_errors import InternalErrors
-from protocol.errors import Corruption, DiskFailed, StoreDamaged
+from protocol.errors import Corruption, DiskFailed, RowsChanged, StoreDamaged
 from protocol.message import Message
 from protocol.messages.gateway_applier import (
     ContinueExport,
@@ -27,11 +29,15 @@ from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_applier import CheckpointDamaged
 from protocol.types import Millis
 from storage.engine.engine import Engine
+from storage.mvcc.records import STATE_KEY, unpack_state
+from storage.scrub import scrub_slices
 from storage.snapshot_dirs import snapshot_path
 from storage.snapshot_file import etcd_file
 
 PIECE_BYTES: Final = 512 * 1024
 """A piece has at least this size, unless it is the last, and less than twice as much."""
+SLICES_PER_PIECE: Final = 128
+"""Of the scrub. They read more rows than a piece has, so the client gets no long pause at the end."""
 
 
 class SnapshotExporter:
@@ -43,7 +49,7 @@ class SnapshotExporter:
         self.metrics = ActorMetrics()
         self.deadline: Millis | None = None
         self._open_engine = open_engine
-        self._exports: dict[str, Generator[ExportPiece]] = {}
+        self._exports: dict[str, Generator[ExportPiece | None]] = {}
         self._wanted: list[str] = []
         """The export of each piece that the gateway waits for."""
         self._handlers: Handlers[[], list[Effect]] = Handlers()
@@ -59,12 +65,14 @@ class SnapshotExporter:
         return self._handlers.of(message)(message)
 
     def wake(self, now: Millis) -> list[Effect]:
-        """Send one piece."""
+        """Send one piece, or scrub one slice for it."""
         name = self._wanted.pop(0) if self._wanted else None
-        if name not in self._exports:
+        if name is None or name not in self._exports:
             return []
         try:
-            piece = next(self._exports[name], None)
+            piece = next(self._exports[name])
+        except StopIteration:
+            return []
         except (DiskFailed, Corruption) as error:
             failed = Log("error", "snapshot_failed", {"name": name, "reason": str(error)})
             found = [Send("applier", CheckpointDamaged.of(name, error))] if isinstance(error, StoreDamaged) else []
@@ -73,7 +81,10 @@ class SnapshotExporter:
             errors = InternalErrors(ActorMetrics())  # the gateway counts it
             errors.report(error, "export")
             return [*errors.take(), Send("gateway", ExportFailed(name=name, is_bug=True))]
-        return [] if piece is None else [Send("gateway", piece)]
+        if piece is None:
+            self._wanted.append(name)
+            return []
+        return [Send("gateway", piece)]
 
     def end_turn(self, now: Millis) -> list[Effect]:
         self.deadline = now if self._wanted else None
@@ -97,12 +108,26 @@ class SnapshotExporter:
         self._exports.pop(message.name).close()
         return [Send("applier", ExportClosed(name=message.name))]
 
-    def _pieces(self, name: str) -> Generator[ExportPiece]:
-        with closing(self._open_engine(snapshot_path(name))) as engine:
+    def _pieces(self, name: str) -> Generator[ExportPiece | None]:
+        """Yield the pieces, and None after each slice of the scrub."""
+        path = snapshot_path(name)
+        with closing(self._open_engine(path)) as engine, closing(self._scrub(engine, path)) as scrub:
             try:
-                yield from _pieces_of(engine, name)
+                for piece in _pieces_of(engine, name):
+                    yield from islice(scrub, SLICES_PER_PIECE if piece.remaining_bytes else None)
+                    yield piece
             except Exception as error:  # noqa: BLE001 - it is raised again
                 raise engine.classify_error(error) from None
+
+    def _scrub(self, engine: Engine, path: str) -> Generator[None]:
+        if not unpack_state(engine.get(STATE_KEY)).is_checksum_whole:
+            return
+        try:
+            yield from scrub_slices(self._open_engine, path)
+        except RowsChanged:
+            raise
+        except StoreDamaged:
+            pass  # if the file does not need that block, it can be the only way to save the keys
 
 
 def _pieces_of(engine: Engine, name: str) -> Generator[ExportPiece]:

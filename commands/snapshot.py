@@ -7,9 +7,9 @@ data directory is not changed. The folder of FILE needs space for the snapshot.
 
 import os
 import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -21,21 +21,26 @@ from commands.restore import write_snapshot
 from commands.takeover.new_directory import node_directory
 from config.cluster import StorageConfig
 from protocol.entries import last_time
-from protocol.errors import Corruption, StartRefused
+from protocol.errors import Corruption, StartRefused, StoreDamaged
 from protocol.files import exists
 from protocol.types import NO_MEMBER, ClusterId
 from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.checksum import rows_checksum
 from storage.mvcc.store import MvccStore
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.wal.end import END_FILE
 from storage.wal.reader import Replay
 
+REMEDY: Final = "Take another member's, or save it as it is with --unchecked"
+
 app = Command("snapshot", __doc__)
 
 
-def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
+def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True, may_differ: bool = False) -> int:
     """Write the snapshot of the stopped member in `directory` to the new `file`; return its revision.
+
+    With `may_differ`, it also saves a store that was outvoted, or whose rows do not fit its checksum.
 
     Raises:
         StartRefused: the member runs or has no data, its log is not whole, or `file` exists.
@@ -51,7 +56,7 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
         log = whole_log(directory) if uses_log else None
         if log and not log.last_index:
             raise StartRefused(f"{directory}: has no log entries; save another member")
-        copy_store(directory, log.mark.stage if log else "", work)
+        copy_store(directory, log.mark.stage if log else "", work, may_differ=may_differ)
         with closing(RocksEngine(work, STORE_DIR, StorageConfig())) as engine:
             store = MvccStore(engine, ClusterId(0), NO_MEMBER)
             if log is None and not store.applied:
@@ -65,8 +70,18 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True) -> int:
             # The store is flushed rarely: after a crash the latest writes are only in the log.
             for entry in log.behind_mark() if log else ():
                 store.apply(entry)
+            if not may_differ and _has_changed_rows(store):
+                raise Corruption(f"{directory}: the store's checksum shows that a row has changed or is lost. {REMEDY}")
             write_snapshot(engine, work, file, commit)
     return store.revision
+
+
+def _has_changed_rows(store: MvccStore) -> bool:
+    """A restore would give them a new checksum."""
+    state = store.state()
+    with suppress(StoreDamaged):  # if the file does not need that block, it can be the only way to save the keys
+        return state.is_checksum_whole and rows_checksum(store.engine) != state.checksum
+    return False
 
 
 def whole_log(directory: Path) -> Replay:
@@ -90,7 +105,7 @@ def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = Fa
     source = directory / (stage_path(stage) if is_staged else STORE_DIR)
     if not is_staged and not may_differ and exists(directory / DIFFERS_FILE):
         reason = (directory / DIFFERS_FILE).read_text(errors="replace")
-        raise Corruption(f"{directory}: {reason}. Take another member's, or remove {DIFFERS_FILE} to save it as it is")
+        raise Corruption(f"{directory}: {reason}. {REMEDY}")
     shutil.copytree(source, work / STORE_DIR, copy_function=_link_or_copy)
 
 
@@ -112,9 +127,12 @@ def main(
     without_log: Annotated[
         bool, typer.Option("--without-log", help="the store alone; after a crash it lacks the last writes")
     ] = False,
+    unchecked: Annotated[
+        bool, typer.Option("--unchecked", help="also a store that is known to have a wrong or lost row")
+    ] = False,
 ) -> None:
     """Save a stopped member."""
-    revision = save_snapshot(node_directory(data_dir), file, uses_log=not without_log)
+    revision = save_snapshot(node_directory(data_dir), file, uses_log=not without_log, may_differ=unchecked)
     typer.echo(f"{file}: revision {revision}, {file.stat().st_size} bytes")
 
 

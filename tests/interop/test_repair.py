@@ -407,9 +407,10 @@ def test_only_member_stops_at_a_changed_row_and_its_store_can_be_saved(tmp_path:
         member.start()
         assert (member.await_end(), "shows that a row has changed" in member.log.splitlines()[-1]) == (1, True)
         save = [ACTD, "snapshot", member.data, tmp_path / "saved.db"]
-        assert b"remove store/DIFFERS" in subprocess.run(save, capture_output=True, check=False).stderr
-        (member.data / "store" / "DIFFERS").unlink()
-        subprocess.run(save, capture_output=True, check=True)
+        assert b"--unchecked" in subprocess.run(save, capture_output=True, check=False).stderr
+        (member.data / "store" / "DIFFERS").unlink()  # as if no scrub had found it yet
+        assert b"--unchecked" in subprocess.run(save, capture_output=True, check=False).stderr
+        subprocess.run([*save, "--unchecked"], capture_output=True, check=True)
 
 
 @pytest.mark.long

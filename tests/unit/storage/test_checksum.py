@@ -10,11 +10,15 @@ from unittest.mock import Mock
 import pytest
 
 from actors.runtime.actor import Source
+from actors.runtime.effects import Send
+from actors.snapshot_export import PIECE_BYTES, SnapshotExporter
 from actors.snapshot_transfer import SnapshotReceiver
 from backup.replay import begin_new_cluster, finish
 from protocol.entries import EntryKind, GrantedLease
 from protocol.errors import DiskFailed, RowsChanged, StoreDamaged
+from protocol.messages.gateway_applier import ExportFailed, ExportPiece, ExportSnapshot
 from protocol.messages.peer import OfferSnapshot, SnapshotChunk
+from protocol.messages.raft_applier import CheckpointDamaged
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import Index, LeaseId, Millis
 from protocol.v2 import V2Action, V2Command
@@ -28,7 +32,7 @@ from storage.scrub import Recount, scrub_slices
 from storage.skipped_entries import SKIP_PREFIX
 from storage.snapshot_dirs import stage_path
 from storage.source import following_rows
-from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.memory_engine import UNREADABLE, SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 from testing.simulator.storage.store_driver import MEMBER, StoreDriver
 
@@ -240,3 +244,38 @@ def test_one_wrong_read_does_not_enter_the_checksum_of_an_older_store() -> None:
     driver.restart(crash=True)
     with pytest.raises(DiskFailed, match="different rows"):
         scrub(rise(driver), {KV + b"old": None}, {})
+
+
+@pytest.mark.parametrize("slices_per_piece", [0, 128])
+@pytest.mark.parametrize("fault", ["none", "changed row", "damaged block that the file does not need"])
+def test_export_sends_its_last_piece_unless_a_row_has_changed(
+    fault: str, slices_per_piece: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actors.snapshot_export.SLICES_PER_PIECE", slices_per_piece)
+    driver = rise(new_driver())
+    driver.put(b"account", b"balance=100")
+    driver.put(b"large", bytes(2 * PIECE_BYTES))
+    if fault == "changed row":
+        falsify(driver, LOG)
+    elif fault != "none":
+        driver.store.engine.write([(KV + b"account", UNREADABLE)])
+    engine = driver.store.engine
+    assert isinstance(engine, SimEngine)
+
+    def open_copy(_path: str) -> SimEngine:
+        copy = SimEngine(SimDisk(random.Random(0)), "copy")
+        copy.write(engine.rows.items())
+        return copy
+
+    exporter, now = SnapshotExporter(open_copy), Millis(0)
+    effects = exporter.handle(ExportSnapshot(name="export-1", pieces=9), Source("applier"), now)
+    while not exporter.end_turn(now) and exporter.deadline is not None:
+        effects += exporter.wake(now)
+    sent = [each.message for each in effects if isinstance(each, Send)]
+    is_whole = any(isinstance(each, ExportPiece) and not each.remaining_bytes for each in sent)
+    found = [(each.name, each.has_changed_rows) for each in sent if isinstance(each, CheckpointDamaged)]
+    if fault == "changed row":
+        assert (is_whole, found) == (False, [("export-1", True)])
+        assert sent[-1] == ExportFailed(name="export-1", is_damaged=True)
+    else:
+        assert (is_whole, found) == (True, [])
