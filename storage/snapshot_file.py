@@ -376,7 +376,7 @@ class StoreBuilder:
             changes[old_key(pair.key, previous_main, previous_sub)] = pack_old_version(PUT, main)
             self._checksum += old_version_checksum(pair.key, previous_main, previous_sub, main)
             if old_lease:
-                changes[attachment_key(old_lease, pair.key)] = None
+                self._set_attached(attachment_key(old_lease, pair.key), is_attached=False)
         is_tombstone = len(revision) > _REVISION.size
         if is_tombstone:
             frame = tombstone_frame(pair.key, varint(main))
@@ -388,7 +388,7 @@ class StoreBuilder:
             record = b"\x12" + varint(len(value)) + value + pack_trailer(PUT, main, sub, previous_main, previous_sub)
             self._keys += before is None
             if pair.lease:
-                changes[attachment_key(pair.lease, pair.key)] = b""
+                self._set_attached(attachment_key(pair.lease, pair.key), is_attached=True)
         row_key = log_key(main, sub)
         row = separate(changes, row_key, record) if is_large(record) else record
         changes[row_key] = row
@@ -396,6 +396,10 @@ class StoreBuilder:
         self.built_bytes += len(record) + LOG_KEY_BYTES
         self._checksum += version_checksum(row) + (0 if is_tombstone else row_checksum(KV + pair.key, row))
         self._write_some()
+
+    def _set_attached(self, row_key: bytes, *, is_attached: bool) -> None:
+        self._unwritten.changes[row_key] = b"" if is_attached else None
+        self._checksum += row_checksum(row_key, b"") * (1 if is_attached else -1)
 
     def _add_lease(self, lease: Lease) -> bool:
         remaining_ms = lease.RemainingTTL * 1000 if lease.RemainingTTL > 0 else -1
@@ -434,7 +438,7 @@ class StoreBuilder:
         self._write()
         for row_key in self._unwritten.scan_keys(ATTACHMENT, ATTACHMENT_END):
             if self._unwritten.get(LEASE + row_key[1:9]) is None:
-                self._unwritten.changes[row_key] = None
+                self._set_attached(row_key, is_attached=False)
 
     def _finish(self, compacted: int, last_ms: int = 0) -> None:
         if last_ms:

@@ -16,11 +16,13 @@ from zlib import crc32
 from protocol.errors import Corruption
 from storage.engine.engine import Engine
 from storage.mvcc.records import (
+    ATTACHMENT,
     CHECKSUM_MASK,
     KV,
     LOG,
     OLD,
     PUT,
+    STAMP,
     STATE_KEY,
     STUB,
     TOMBSTONE,
@@ -37,8 +39,9 @@ from storage.mvcc.records import (
 )
 from storage.mvcc.values import record_bytes, stub_of
 
-_OF_VERSIONS: Final = frozenset(VALUE + KV + LOG + OLD)
+_OF_VERSIONS: Final = frozenset(VALUE + KV + LOG + OLD + ATTACHMENT)
 """The tables whose writers count their rows, because they know what they replace."""
+_STAMP: Final = STAMP[0]
 _FRAME_TAG: Final = 0x12
 
 
@@ -77,17 +80,22 @@ def old_version_checksum(key: bytes, main: int, sub: int, superseded_by: int) ->
 
 
 def unversioned_checksum(engine: Engine, changes: dict[bytes, bytes | None], windows: dict[bytes, int]) -> int:
-    """Return what `changes` will add, apart from versions of keys.
+    """Return what `changes` will add, apart from versions of keys and their attachments to leases.
 
     `windows` keeps what the windows of batches have added, which saves a lookup for each entry. That hides no error,
     because an open store never reads those rows again.
     """
     added = 0
     for key in changes:
-        if key[0] not in _OF_VERSIONS:
-            row = changes[key]
-            new, old = 0 if row is None else crc32(row, crc32(key)), windows.get(key)
-            added += new - (_stored_checksum(engine, key) if old is None else old)
+        table = key[0]
+        if table in _OF_VERSIONS:
+            continue
+        row = changes[key]
+        new = 0 if row is None else crc32(key + row)
+        added += new
+        if row is None or table != _STAMP:  # a stamp is of new revisions, so it replaces none
+            old = windows.get(key)
+            added -= _stored_checksum(engine, key) if old is None else old
             if old is not None or key.startswith(WINDOW_PREFIX):
                 windows[key] = new
     return added

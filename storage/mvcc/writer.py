@@ -66,7 +66,7 @@ LARGE_DELETION_KEYS_MIN: Final = 10
 _OLD_TOMBSTONE: Final = pack_old_version(TOMBSTONE, 0)
 Version = tuple[bytes, int, int, int, int, int]
 """What a put needs of the live version that it replaces: create revision (a varint), version, main and sub-revision,
-lease, CRC of its row.
+the lease to which it is attached, CRC of its row.
 
 A plain tuple, because every put makes one.
 """
@@ -147,7 +147,7 @@ class KeyWriter:
         sub = self.sub
         known = self._recent_versions.get(key) or self._newest(key)
         if known is None:
-            create, version, old_crc = self.mod, 1, 0
+            create, version, old_lease, old_crc = self.mod, 1, 0, 0
             packed_trailer = pack_trailer(PUT, main, sub, 0, 0)
             self.keys.add(key)
         else:
@@ -159,20 +159,18 @@ class KeyWriter:
             old = old_key(key, previous_main, previous_sub)
             changes[old] = superseded = pack_old_version(PUT, main)
             old_crc -= crc32(old + superseded)
-            if old_lease and old_lease != lease:
-                changes[attachment_key(old_lease, key)] = None
         record = key_value_frame(key_field, create, self._mod_field, version, value_field) + packed_trailer
         size = len(record)
         row_key = log_key_parts(LOG, main, sub)
+        rows = 2
         if size - len(key) >= LARGE_BYTES and self.writes_stubs:  # `is_large`, without parsing
-            record = separate(changes, row_key, record)
-            self.checksum += crc32(record)
+            record, rows = separate(changes, row_key, record), 3
         changes[KV + key] = changes[row_key] = record
-        if lease:
-            changes[attachment_key(lease, key)] = b""
+        if lease != old_lease:
+            self._move(key, old_lease, lease)
         crc = crc32(record)
         self._recent_versions[key] = (create, version, main, sub, lease, crc)
-        self.checksum += 2 * crc - old_crc  # as `row_checksum`, for all its rows
+        self.checksum += rows * crc - old_crc  # as `row_checksum`, for all its rows
         self.size_in_use += size + LOG_KEY_BYTES
         self.put_bytes += size
         self.sub = sub + 1
@@ -182,14 +180,12 @@ class KeyWriter:
         changes = self.unwritten.changes
         assert record[-TRAILER_BYTES] == PUT, "only a live version is deleted"
         main, sub = main_and_sub(record)
-        lease = lease_of(record)
         tombstone = tombstone_frame(key, self.mod) + pack_trailer(TOMBSTONE, self.main, self.sub, main, sub)
         changes[KV + key] = None
         changes[log_key_parts(LOG, self.main, self.sub)] = tombstone
         changes[old_key(key, main, sub)] = pack_old_version(PUT, self.main)
         changes[old_key(key, self.main, self.sub)] = _OLD_TOMBSTONE
-        if lease:
-            changes[attachment_key(lease, key)] = None
+        self._move(key, self._attached_to(key, record), 0)
         self._recent_versions.pop(key, None)
         self._older_versions.pop(key, None)  # a key can be in both, and the older one would bring it back
         self.keys.discard(key)
@@ -198,6 +194,22 @@ class KeyWriter:
         self.checksum += old_version_checksum(key, self.main, self.sub, 0)
         self.sub += 1
         self.count_pending(DELETION_BYTES + 5 * len(key))
+
+    def _move(self, key: bytes, old_lease: int, lease: int) -> None:
+        """Detach `key` from `old_lease`, and attach it to `lease`; 0 is none."""
+        if old_lease:
+            row_key = attachment_key(old_lease, key)
+            self.unwritten.changes[row_key] = None
+            self.checksum -= crc32(row_key)
+        if lease:
+            row_key = attachment_key(lease, key)
+            self.unwritten.changes[row_key] = b""
+            self.checksum += crc32(row_key)
+
+    def _attached_to(self, key: bytes, record: bytes) -> int:
+        """Return the lease of a live version, or 0. One from a file of etcd can name a lease that was already gone."""
+        lease = lease_of(record)
+        return lease if lease and self.unwritten.get(attachment_key(lease, key)) is not None else 0
 
     def count_deleted(self, count: int) -> None:
         """Count the keys of a range that the open revision has deleted."""
@@ -246,7 +258,7 @@ class KeyWriter:
             return None
         create, version = create_revision_and_version(record)
         main, sub = main_and_sub(record)
-        return varint(create), version, main, sub, lease_of(record), crc32(record)
+        return varint(create), version, main, sub, self._attached_to(key, record), crc32(record)
 
 
 def check_put_shape(put: PutRequest) -> None:

@@ -20,21 +20,35 @@ from protocol.messages.gateway_applier import ExportFailed, ExportPiece, ExportS
 from protocol.messages.peer import OfferSnapshot, SnapshotChunk
 from protocol.messages.raft_applier import CheckpointDamaged
 from protocol.protobuf import rpc_pb2 as rpc
-from protocol.types import Index, LeaseId, Millis
+from protocol.types import Index, LeaseId, Millis, Term
 from protocol.v2 import V2Action, V2Command
 from protocol.versions import V0_4
 from raft.configuration import Configuration
 from storage.alarms import ALARM_PREFIX
+from storage.bbolt import BoltFile
 from storage.dedup import BatchWindow, window_key
 from storage.mvcc.checksum import write_rows
-from storage.mvcc.records import COUNTS_KEY, DOUBT_PREFIX, JUMP_KEY, KV, LOG, META, STATE_KEY, VALUE, WINDOW_PREFIX
+from storage.mvcc.records import (
+    COUNTS_KEY,
+    DOUBT_PREFIX,
+    JUMP_KEY,
+    KV,
+    LOG,
+    META,
+    STATE_KEY,
+    VALUE,
+    WINDOW_PREFIX,
+    lease_key,
+)
+from storage.mvcc.writer import PENDING_BYTES_MAX
 from storage.scrub import Recount, scrub_slices
 from storage.skipped_entries import SKIP_PREFIX
 from storage.snapshot_dirs import stage_path
+from storage.snapshot_file import StoreBuilder, etcd_file
 from storage.source import following_rows
 from testing.simulator.storage.memory_engine import UNREADABLE, SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
-from testing.simulator.storage.store_driver import MEMBER, StoreDriver
+from testing.simulator.storage.store_driver import MEMBER, StoreDriver, attached_keys, has_right_checksum
 
 LARGE = b"balance=100" * 100
 
@@ -279,3 +293,43 @@ def test_export_sends_its_last_piece_unless_a_row_has_changed(
         assert sent[-1] == ExportFailed(name="export-1", is_damaged=True)
     else:
         assert (is_whole, found) == (True, [])
+
+
+def test_checksum_needs_no_lookup_for_a_put_or_an_entry() -> None:
+    read: list[bytes] = []
+    engine = SimEngine(SimDisk(random.Random(0)), "store", read.append)
+    driver = rise(StoreDriver(lambda: engine))
+    driver.unix_ms = 1_800_000_000_000
+    driver.grant(7)
+    driver.put(b"known", lease=7)
+    driver.check = lambda: None  # type: ignore[method-assign]
+    read.clear()
+    for key, lease in ((b"known", 7), (b"known", 0), (b"new", 7)):
+        driver.put(key, lease=lease)
+    assert read == [lease_key(7), lease_key(7), KV + b"new"]
+    assert has_right_checksum(engine)
+
+
+def driver_with_keys_of_a_lost_lease(pending_bytes_max: int = PENDING_BYTES_MAX) -> StoreDriver:
+    """Return a store from a file in which the keys `a` and `b` name lease 7, which it lacks."""
+    saved = rise(new_driver())
+    saved.grant(7)
+    saved.do(rpc.PutRequest(key=b"a", lease=7), rpc.PutRequest(key=b"b", lease=7))
+    saved.store.engine.write([(lease_key(7), None)])
+    engine = SimEngine(SimDisk(random.Random(0)), "store")
+    StoreBuilder(engine, Term(1), Index(1)).build(
+        BoltFile(memoryview(b"".join(etcd_file(saved.store.engine).pieces())))
+    )
+    driver = StoreDriver(lambda: engine, pending_bytes_max=pending_bytes_max)
+    driver.check = lambda: None  # type: ignore[method-assign]
+    return driver
+
+
+@pytest.mark.parametrize("lease", [0, 7])
+def test_keys_of_a_lost_lease_are_put_and_deleted_without_a_mismatch(lease: int) -> None:
+    driver = driver_with_keys_of_a_lost_lease()
+    driver.grant(7)
+    driver.put(b"a", lease=lease)
+    driver.delete(b"b")
+    assert attached_keys(driver.store.engine, 7) == [b"a"] * bool(lease)
+    assert has_right_checksum(driver.store.engine)
