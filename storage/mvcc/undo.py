@@ -27,6 +27,7 @@ from storage.mvcc.records import (
     STUB,
     VALUE,
     attachment_key,
+    lease_key,
     lease_of,
     log_key,
     old_key,
@@ -130,7 +131,8 @@ def _undo(engine: Engine, row_key: bytes, record: bytes, changes: dict[bytes, by
         if previous is None:
             raise Corruption(f"revision {previous_main}.{previous_sub} is missing: {main}.{sub} replaced it")
         changes[old_key(key, previous_main, previous_sub)] = None
-        if lease := lease_of(previous):
+        # A key from a file of etcd can name a lease that was already gone. Leases are not written early.
+        if (lease := lease_of(previous)) and engine.get(lease_key(lease)) is not None:
             changes[attachment_key(lease, key)] = b""
     changes[KV + key] = previous
     changes[row_key] = None

@@ -333,3 +333,13 @@ def test_keys_of_a_lost_lease_are_put_and_deleted_without_a_mismatch(lease: int)
     driver.delete(b"b")
     assert attached_keys(driver.store.engine, 7) == [b"a"] * bool(lease)
     assert has_right_checksum(driver.store.engine)
+
+
+def test_undone_deletion_attaches_no_key_to_a_lost_lease() -> None:
+    driver = driver_with_keys_of_a_lost_lease(pending_bytes_max=0)
+    driver.store.on_commit = Mock(side_effect=KeyboardInterrupt)  # after the first early write
+    with pytest.raises(KeyboardInterrupt):
+        driver.delete(b"a", b"c")
+    driver.restart(crash=True)
+    assert (driver.store.rolled_back, attached_keys(driver.store.engine, 7)) == (1, [])
+    assert has_right_checksum(driver.store.engine)
