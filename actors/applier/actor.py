@@ -469,7 +469,7 @@ class ApplierActor:
         self._checkpoints.of_store.clear()
         self._event_publisher.store_opened(store)
         self._scrub.store_opened(self._scheduler.now)
-        self._scrub.complete_checksum(store, self._scheduler.now)
+        self._scrub.begin_for_checksum(store, self._scheduler.now)
         self._predecessor.store_opened(store, self.spare_bytes(store.keys.headroom_bytes))
         self._reports.raft_knows = self._reports.opened_at = store.applied
 
@@ -619,7 +619,7 @@ class ApplierActor:
             self._emit(self._scrub.advance(self._scheduler.now))
             if self._scrub.finished_unix_ms != before and self._require_store().version >= V0_4:
                 self._emit([Send("gateway", StoreScrubbed(has_failed=False))])
-                self._scrub.complete_checksum(self._require_store(), self._scheduler.now)
+                self._scrub.begin_for_checksum(self._require_store(), self._scheduler.now)
         except RowsChanged as error:
             self._emit(self._on_changed_rows(str(error)))
         except Corruption as error:
@@ -664,7 +664,7 @@ class ApplierActor:
             effects += [Send("gateway", message) for message in self._event_publisher.skip(store)]
         if store.auth.changed:
             effects.append(auth_update(store, is_of_entry=True))
-            self._scrub.complete_checksum(store, scheduler.now)  # the rise to cluster version 0.4 is such a change
+            self._scrub.begin_for_checksum(store, scheduler.now)  # the rise to cluster version 0.4 is such a change
         if reports.has_news(store):
             effects += [reports.update_gateway(store, scheduler.now), *self._defragment(store)]
             self._scrub.note_full(store.alarms.concerns(NOSPACE, self._member), scheduler.now)

@@ -88,7 +88,7 @@ class Scrub:
             self.begin(now)
         self._has_been_full |= is_full
 
-    def complete_checksum(self, store: MvccStore, now: Millis) -> None:
+    def begin_for_checksum(self, store: MvccStore, now: Millis) -> None:
         """Scrub a store from release 0.3 as soon as it can have a checksum."""
         if store.version >= V0_4 and not store.is_checksum_whole:
             self.begin(now)

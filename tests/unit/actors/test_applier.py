@@ -93,6 +93,7 @@ from storage.mvcc.records import (
     unpack_state,
 )
 from storage.snapshot_dirs import STORE_DIR, snapshot_path
+from testing.simulator.storage.store_driver import has_right_checksum
 
 MEMBER = MemberId(0xA1)
 OTHER = MemberId(0xB2)
@@ -831,6 +832,26 @@ def test_scrub_finds_a_row_that_a_start_or_a_leader_could_not_decode(tmp_path: P
     assert node.actor.store is not None
     node.actor.store.engine.write([(key, b"\xc1")])
     assert sent(next_scrub(node), StoreDamageFound)[0].damage.is_usable
+    node.stop()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_rise_to_version_0_4_begins_the_scrub_that_makes_the_checksum(tmp_path: Path, *, is_restarted: bool) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    node.apply(node.puts(b"old"))
+    next_scrub(node)
+    node.restart()
+    node.index += 1
+    node.apply(Entry(Term(2), Index(node.index), EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode()))
+    if is_restarted:
+        node.restart()
+    store, rose = node.actor.store, node.now
+    assert store is not None
+    assert not store.is_checksum_whole
+    next_scrub(node)
+    assert node.now - rose < 1000
+    assert has_right_checksum(store.engine)
     node.stop()
 
 

@@ -41,6 +41,7 @@ from protocol.messages.gateway_applier import (
     HashFailed,
     MemberHashLogged,
     StoreCompared,
+    StoreWasWrong,
 )
 from protocol.messages.gateway_raft import ProposalRefused, ProposeBatch
 from protocol.protobuf import rpc_pb2 as rpc
@@ -353,8 +354,9 @@ def test_complete_check_shows_a_wrong_role_but_no_other_salt() -> None:
     assert hash_with(b"/tenant1") != hash_with(b"/tenant1", roles=["root"])
 
 
-@pytest.mark.parametrize("outvoted", [ME, OTHER])
-def test_watchers_of_an_outvoted_store_are_cancelled_as_compacted(outvoted: MemberId) -> None:
+@pytest.mark.parametrize("outvoted", [ME, OTHER, None])
+def test_watchers_of_a_wrong_store_are_cancelled_as_compacted(outvoted: MemberId | None) -> None:
+    """Without an outvoted member, the store's own checksum has shown it."""
     gateway, now = make_core(), Millis(0)
     lead(gateway, 1)
     gateway.members = (*MEMBERS, view(MemberId(77), "third"))
@@ -364,6 +366,8 @@ def test_watchers_of_an_outvoted_store_are_cancelled_as_compacted(outvoted: Memb
     tell(gateway, "applier", EventsSubscribed(session=1, previous=False, revision=Revision(5)))
     for each in gateway.members:
         log(gateway, 4, each.member, int(each.member == outvoted))
+    if outvoted is None:
+        tell(gateway, "applier", StoreWasWrong())
     messages, _ = gateway.streams.take(gateway.streams.dirty[0])
     responses = [rpc.WatchResponse.FromString(b"".join(pieces)) for pieces in messages]
-    assert [each.compact_revision for each in responses] == ([0, 5] if outvoted == ME else [0])
+    assert [each.compact_revision for each in responses] == ([0] if outvoted == OTHER else [0, 5])
