@@ -57,8 +57,8 @@ COMPILED_MODULES: Final = {
     "storage": ("alarms dedup hash key_ranges leases"),
     "storage/engine": ("disk engine rocksdb"),
     "storage/mvcc": (
-        "apply compare encoding guarded_put history key_count listings postponed range reads records stamps store txn "
-        "values write_batch writer"
+        "apply checksum compare encoding guarded_put history key_count listings postponed range reads records stamps "
+        "store txn values write_batch writer"
     ),
     "storage/v2": ("apply json nodes reads records writes"),
     "storage/wal": ("format writer"),
