@@ -66,7 +66,7 @@ def keep(
         states = node.survey(SURVEY_S)
         print_timelines(node.circumstances)
         rival = rival_for(node.circumstances, timeline)
-        shown = tuple(each.run for each in node.circumstances.vanished if rival is None)
+        shown = node.circumstances.runs if rival is None else ()
         typer.echo(plan_text(rival, states))
         if not yes and not (sys.stdin.isatty() and typer.confirm("Apply this plan?")):
             typer.echo("Nothing was changed." + ("" if sys.stdin.isatty() else " To apply the plan, add --yes."))

@@ -1,7 +1,7 @@
 """What a member knows of writes that its cluster lacks, and that can vanish with their directory (docs/timelines.md).
 
 Members merge their sets as in an observed-remove set (Shapiro et al. 2011): a sighting has an id that no other one has,
-and only what names that id ends it. That is a person who was shown it, or the directory that has made the id.
+and only what names that id ends it. That is a person who was shown it, or a directory that has the writes.
 
 Invariant: no address, timeline, member id or silence ends a sighting. When in doubt or out of room, it stays.
 """
@@ -18,12 +18,12 @@ SIGHTINGS_MAX: Final = 32
 
 @validated_by_position
 class Run(NamedTuple):
-    """How far one process has come. A directory's id is in its older copies too; this one is new at each start."""
+    """How far a process or a term has come. An older copy of a directory has its id, but goes on in another run."""
 
     id: Count = 0
-    """Random, and odd."""
+    """Odd, and as good as random."""
     extent: Count = 0
-    """Its commit index; or, for marked data, the number of the newest folder."""
+    """The index of its last entry; or, for marked data, the number of the newest folder."""
 
     def covers(self, other: Run) -> bool:
         return self.id == other.id and self.extent >= other.extent

@@ -175,7 +175,7 @@ class PeerGate:
         except PeerFault as error:
             self.admission.on_fault(sender, error, now)
             if isinstance(error, LogsDiverged):
-                timelines.sightings.show(core)
+                timelines.sightings.show(core, is_split=True)
                 if route.trust is Trust.LEADER:
                     self._snapshots.is_contradicted = True
                     timelines.on_contradicted(core, sender)

@@ -78,6 +78,7 @@ class Recovery:
             lineage=committed_configuration(core).lineage,
             rivals=timelines.views(),
             vanished=timelines.vanished(core),
+            runs=timelines.shown_runs(core),
             later_urls=self._later[0] if now < self._later[1] else (),
         )
         self._actor.emit(SendOperator(circumstances))

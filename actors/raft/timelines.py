@@ -417,7 +417,7 @@ class Timelines:
         own = core.configuration.members.get(core.member)
         urls = identity.peer_urls if own is None else moved_urls(own, identity.peer_urls)
         if any(rival.writes.may_have_some for rival in self.rivals.values()):
-            self.sightings.show(core)
+            self.sightings.show(core, is_split=False)
         rolled_back = [key for key, rival in self.rivals.items() if rival.is_rolled_back]
         secrets = [*self._tickets, *[record.store for record in records]]
         # One that has given way claims no age, or after a jump of its clock the other one would give way too.
@@ -441,7 +441,7 @@ class Timelines:
             expected=tuple([url for record in records if record.store == NO_STORE for url in record.peer_urls]),
             writes=tuple([(key, counted(rival.writes)) for key, rival in self.rivals.items()]),
             rolled_back=(*rolled_back, *[self.own] * (self._contradicted_at is not None)),
-            run=self.sightings.run(core),
+            runs=self.sightings.runs(core),
             ticket=0,
             proofs=(),
             removed=(),
@@ -542,12 +542,11 @@ class Timelines:
             self._judge(core, now)
 
     def _note_sight(self, core: Raft, report: peer.TimelineReport, urls: tuple[str, ...]) -> None:
-        if report.timeline not in self.memory.kept:
-            self.sightings.note(core, report.timeline, urls, report.run)
+        self.sightings.note(core, report.timeline, urls, report.runs[0], self.memory.former_urls)
 
     def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
-        self._note_diverged(core, report.member, report.peer_urls, report.run)
+        self._note_diverged(core, report.member, report.peer_urls, report.runs[1])
         if report.ticket and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
 
@@ -563,7 +562,7 @@ class Timelines:
         there = [member for member, each in core.configuration.members.items() if set(each.peer_urls) & set(urls)]
         if any(self._probes.shares_leader(member, core.now) for member in there):
             return False
-        self.sightings.note(core, self.own, urls, run)
+        self.sightings.note(core, self.own, urls, run, self.memory.former_urls)
         self._probes.claims.on_other_history(core, sender)
         return True
 
@@ -778,7 +777,7 @@ class Timelines:
             urls = tuple([url for each in self._addresses.planned.values() for url in each])
             unshared_after = 0 if self._served_while_removed else None
             if self._served_while_removed:
-                self.sightings.show(core)
+                self.sightings.show(core, is_split=True)
             departure = Departure(self.own, urls, unshared_after) if urls or self._served_while_removed else None
             self._actor.halt(Halt(reason, failed=True, fatal=True, damage=Damage.REMOVED, departure=departure))
 
@@ -878,9 +877,7 @@ class Timelines:
             kept = dict.fromkeys([*memory.kept, *self.rivals, memory.withdrawn_for, memory.superseded_by])
             kept.pop(NO_TIMELINE, None)
             met = tuple([each for each in memory.met if each != BEFORE_UPGRADE.id])
-            chosen_against = [each for each in memory.sightings.seen if each.timeline in kept and not each.keeper]
-            self.sightings.end([each.run for each in chosen_against])
-            memory = self.memory._replace(superseded_by=NO_TIMELINE, met=met)
+            memory = memory._replace(superseded_by=NO_TIMELINE, met=met)
             self._remember(memory._replace(withdrawn_for=NO_TIMELINE, kept=tuple(kept)[-RIVALS_MAX:]))
             self._judge(core, now)
 
@@ -893,8 +890,12 @@ class Timelines:
         return tuple([view_of(rival) for rival in self.rivals.values()])
 
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
-        """A member that awaits a choice shows none, because the command that ends them would also let it serve."""
-        return () if self.memory.awaits_choice else self.sightings.unheard(core, self.own, self.rivals)
+        return self.sightings.unheard(core, self.own, self.rivals)
+
+    def shown_runs(self, core: Raft) -> tuple[Run, ...]:
+        """Return those of `vanished` and of `views`."""
+        heard = [each for each in self.memory.sightings.seen if each.timeline in self.rivals and not each.keeper]
+        return tuple([each.run for each in (*self.vanished(core), *heard)])
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
         self.sightings.on_repair_request(core, request)
@@ -938,9 +939,11 @@ class Timelines:
         is_unlisted = state == "active" and self.is_elsewhere(core) and not self._is_at_member
         status.unlisted_url = self._actor.identity.peer_urls[0] if is_unlisted else None
         status.other_timelines = tuple(OtherTimeline.model_validate(view._asdict()) for view in self.views())
+        # The command that ends them would also let a member serve that awaits a choice.
+        vanished = () if self.memory.awaits_choice else self.vanished(core)
         status.vanished_timelines = tuple(
             VanishedTimeline(timeline=timeline_text(seen), peer_url=url)
-            for seen, url in dict.fromkeys([(each.timeline, each.peer_url) for each in self.vanished(core)])
+            for seen, url in dict.fromkeys([(each.timeline, each.peer_url) for each in vanished])
         )
 
 

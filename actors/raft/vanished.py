@@ -13,7 +13,8 @@ from protocol.damage import Damage
 from protocol.messages.peer import DurablePingReply, RepairRequest, TimelineReport
 from protocol.sightings import Run, Sighting, Sightings
 from protocol.timeline import TimelineId
-from protocol.types import MemberId
+from protocol.types import COUNT_MAX, MemberId
+from protocol.urls import connect_urls
 from raft.configuration import Configuration
 from raft.core import Raft
 
@@ -50,26 +51,39 @@ class Vanished:
         self.known = known
         self._remember(known)
 
-    def run(self, core: Raft) -> Run:
-        """Return how far this process has come."""
+    def runs(self, core: Raft) -> tuple[Run, Run]:
+        """Return the runs by which another timeline, and another history of this one, know its writes.
+
+        All members have the first, so any can end it: its id is the term of the last entry (thesis, section 3.5), and
+        each start skips terms at random. An only member skips none, and machines that resume with their memory split a
+        timeline within one term. So the second is that of this process.
+        """
         self._id = self._id or self._random_bits(63) | 1
-        return Run(self._id, core.commit)
+        table, last = core.configuration, core.log.last
+        process = Run(self._id, last.index)
+        if len(table.members) == 1 or not table.lineage[-1].is_named:
+            return process, process
+        return Run((table.lineage[-1].id ^ last.term << 1) & COUNT_MAX | 1, last.index), process
 
-    def show(self, core: Raft) -> None:
-        """Note that another history can have heard of this one's writes."""
-        self._set(self.known.with_shown(self.run(core)))
+    def show(self, core: Raft, *, is_split: bool) -> None:
+        """Note that another history can have heard of this one's writes; `is_split`: one of the same timeline."""
+        self._set(self.known.with_shown(self.runs(core)[is_split]))
 
-    def note(self, core: Raft, timeline: TimelineId, urls: tuple[str, ...], run: Run) -> None:
-        """Note that a history at these addresses has writes that ours lacks. Only a person ends one without a `run`."""
+    def note(self, core: Raft, timeline: TimelineId, urls: tuple[str, ...], run: Run, former: Collection[str]) -> None:
+        """Note that a history at these addresses has writes that ours lacks. Only a person ends one without a `run`.
+
+        It counts at those of members, of awaited ones, and at the `former` ones.
+        """
         table = core.configuration
-        listed = [url for each in (table.members | table.awaited()).values() for url in each.peer_urls if url in urls]
+        places = [url for each in (table.members | table.awaited()).values() for url in each.peer_urls]
+        listed = [url for url in urls if url in places or not set(former).isdisjoint(connect_urls((url,)))]
         if listed and not run.id:
-            run = Run(self.run(core).id ^ crc32(f"{timeline} {urls}".encode()) << 1, core.now // UNNAMED_STEP_MS)
+            run = Run(self.runs(core)[1].id ^ crc32(f"{timeline} {urls}".encode()) << 1, core.now // UNNAMED_STEP_MS)
         self._set(self.known.with_seen([Sighting(timeline, url, run) for url in listed]))
 
     def on_split(self, core: Raft) -> None:
         self._split_until = _heard_until(core)
-        self.show(core)
+        self.show(core, is_split=True)
 
     def on_marks(self, newest: int | None) -> None:
         """Note the number of this directory's newest marked folder; 0 if it has none, None if that is unknown."""

@@ -217,7 +217,7 @@ class Repair:
         may_descend = has_run_there and not may_be_same(timeline.id, EMPTY_LINEAGE[0].id)
         proofs, age_ms = (report.proof(call.ticket),), self.timeline_age_ms if may_descend else report.age_ms
         if self._has_parted_from(call):
-            parted = {"rolled_back": (timeline.id,), "run": (Run(), *self.sightings.shown)[-1]}
+            parted = {"rolled_back": (timeline.id,), "runs": (Run(), (Run(), *self.sightings.shown)[-1])}
             return report.model_copy(update={"proofs": (report.proof(self._old_store),), **parted})
         return report.model_copy(update={"proofs": proofs, "called": called, "age_ms": age_ms})
 
@@ -279,7 +279,7 @@ class Repair:
         # A cluster that does not know the node counts its writes against a history without an id.
         has_writes = any(each.has_some for other, each in report.writes if other in (self._timeline, BEFORE_UPGRADE.id))
         if self._is_stranger(report) and self._leaves is None and has_writes:
-            seen = [Sighting(report.timeline, url, report.run) for url in report.peer_urls if url in self.contacts]
+            seen = [Sighting(report.timeline, url, report.runs[0]) for url in report.peer_urls if url in self.contacts]
             self.sightings = self.sightings.with_seen(seen)
             self.on_sightings()
         if report.ticket and report.called[1] and self._leaves is None and is_other:

@@ -482,7 +482,8 @@ class TimelineReport(Message):
     voter_changes: Count = 0
     """As in its committed configuration. Unlike an entry, that can still be compared after the logs are cut."""
     member: MemberId = NO_MEMBER
-    run: Run = Run()
+    runs: tuple[Run, Run] = (Run(), Run())
+    """Those of its term and of its process, as `actors.raft.vanished.Vanished.runs`."""
 
     def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
         """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.

@@ -70,6 +70,8 @@ class Circumstances(LocalMessage):
     rivals: tuple[RivalView, ...] = ()
     vanished: tuple[Sighting, ...] = ()
     later_urls: tuple[str, ...] = ()
+    runs: tuple[Run, ...] = ()
+    """Those of `rivals` and of `vanished`."""
 
 
 class UseAddresses(LocalMessage):
@@ -105,4 +107,4 @@ class ChooseTimeline(LocalMessage):
     members: tuple[MemberId, ...] | None = None
     """Tell only these. The name of one that has not answered can lead to the cluster of which this is a drill."""
     ended: tuple[Run, ...] = ()
-    """The vanished histories that the plan has shown."""
+    """The `Circumstances.runs` of the plan. No other sighting ends, here or at another member."""

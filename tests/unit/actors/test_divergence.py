@@ -942,7 +942,13 @@ def test_damaged_node_remembers_a_stranger_with_writes_at_a_members_address(writ
     repair = damaged_node(own)
     repair.contacts, repair.joined = [urls[0]], mock.Mock(timeline=own)
     counts = ((own if knows_it else BEFORE_UPGRADE.id, peer.Writes(writes, is_exact=True, cut=0)),)
-    facts = {"timeline": FOUNDED.id, "lineage": (FOUNDED,), "peer_urls": urls, "writes": counts, "run": Run(7)}
+    facts = {
+        "timeline": FOUNDED.id,
+        "lineage": (FOUNDED,),
+        "peer_urls": urls,
+        "writes": counts,
+        "runs": (Run(7), Run(9)),
+    }
     repair._on_report(peer.BLANK_REPORT.model_copy(update=facts))
     seen = [each[:2] for each in repair.memory_after(is_marked=False).sightings.seen]
     assert seen == [(FOUNDED.id, urls[0])] * (writes > 0)

@@ -9,12 +9,12 @@ from test_peer_admission import raft_of
 from test_probes import pinging_driver
 from test_raft import N2, N3, RaftDriver
 
-from actors.raft.vanished import places_of
+from actors.raft.vanished import Vanished, places_of
 from protocol.entries import LOG_START, LogPosition
 from protocol.messages import peer
 from protocol.messages.raft_applier import MarksChanged
 from protocol.messages.recovery import ChooseTimeline
-from protocol.sightings import Run, Sighting
+from protocol.sightings import Run, Sighting, Sightings
 from protocol.types import MemberId, StoreId, Term
 
 URL = "http://n3:2380"
@@ -136,11 +136,47 @@ def test_directory_ends_the_run_of_its_marks_when_they_change() -> None:
     assert len(set(runs)) == 3
 
 
+def hear_rival(driver: RaftDriver, run: Run, writes: int = 2, **facts: Any) -> None:
+    other = child_at(1)._replace(id=RECOVERED.id)
+    counts = ((driver.actor.timelines.own, peer.Writes(writes, is_exact=True, cut=0)),)
+    report(driver, N3, timeline=other.id, lineage=(FOUNDED, other), writes=counts, runs=(run, Run(9)), **facts)
+
+
+def test_choice_ends_no_writes_of_a_rival_that_are_later_than_its_plan() -> None:
+    driver = starting()
+    core, timelines = raft_of(driver), driver.actor.timelines
+    hear_rival(driver, Run(7, 19))
+    plan = timelines.shown_runs(core)
+    hear_rival(driver, SEEN.run)
+    keep(driver, *plan)
+    assert timelines.memory.sightings.seen == (SEEN,)
+    keep(driver, *timelines.shown_runs(core))
+    hear_rival(driver, SEEN.run)
+    assert not timelines.memory.sightings.seen
+    hear_rival(driver, Run(7, 21))
+    assert timelines.memory.sightings.seen
+
+
+@pytest.mark.parametrize("is_former", [False, True])
+def test_rival_counts_at_the_address_of_a_member_that_a_force_has_removed(*, is_former: bool) -> None:
+    driver, urls = starting(), ("http://n9:2380",)
+    timelines = driver.actor.timelines
+    timelines.memory = timelines.memory._replace(former_urls=urls * is_former)
+    timelines._note_sight(raft_of(driver), peer.BLANK_REPORT, urls)
+    assert len(timelines.memory.sightings.seen) == is_former
+
+
+def test_members_of_one_term_share_a_run_for_other_timelines_only() -> None:
+    """So the loss of one disk of the chosen side leaves no finding."""
+    core = raft_of(starting())
+    first, second = (Vanished(Sightings(), lambda _bits, at=at: at, print).runs(core) for at in (3, 5))
+    assert (first[0] == second[0], first[1] == second[1]) == (True, False)
+
+
 @pytest.mark.parametrize("writes", [0, 2])
 def test_rival_is_sighted_with_its_run_if_it_has_writes(writes: int) -> None:
-    driver, other = starting(), child_at(1)._replace(id=RECOVERED.id)
-    counts = ((driver.actor.timelines.own, peer.Writes(writes, is_exact=True, cut=0)),)
-    report(driver, N3, timeline=other.id, lineage=(FOUNDED, other), writes=counts, run=SEEN.run)
+    driver = starting()
+    hear_rival(driver, SEEN.run, writes)
     assert driver.actor.timelines.memory.sightings.seen == (SEEN,) * bool(writes)
 
 
@@ -152,4 +188,4 @@ def test_contradicted_member_says_so_in_its_reports() -> None:
     timelines.on_contradicted(core, N2)
     driver.wait(driver.now + 60_000)
     assert timelines._report(core).rolled_back == (timelines.own,)
-    assert timelines.memory.sightings.shown == (timelines._report(core).run,)
+    assert timelines.memory.sightings.shown == (timelines._report(core).runs[1],)
