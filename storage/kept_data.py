@@ -11,6 +11,7 @@ only when a newer copy of all its parts is durable.
 import json
 import re
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -18,7 +19,8 @@ from pydantic import TypeAdapter
 
 from protocol.damage import RepairStory
 from protocol.errors import DiskFailed
-from protocol.sightings import Sightings
+from protocol.sightings import Run, Sighting, Sightings
+from protocol.timeline import NO_TIMELINE
 from storage.engine.disk import Disk, read_file, write_file
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR
 from storage.wal.reader import WAL_DIR
@@ -63,17 +65,22 @@ def read_stories(disk: Disk) -> list[RepairStory]:
 
 
 def read_sightings(disk: Disk) -> Sightings:
-    """Return those of a node; none if their file is damaged. The other members then tell it theirs."""
-    try:
-        return TypeAdapter(Sightings).validate_json(read_file(disk, SIGHTINGS_FILE) or b"")
-    except ValueError, DiskFailed:
-        return Sightings()
+    """Return those of a node. If their file is damaged, one stands for all, and only a person can end it."""
+    data: bytes | None = b""
+    with suppress(ValueError, DiskFailed):
+        if (data := read_file(disk, SIGHTINGS_FILE)) is None:
+            return Sightings()
+        checksum, sightings = TypeAdapter(tuple[int, Sightings]).validate_json(data)
+        if checksum == _checksum(sightings):
+            return sightings
+    place = f"an address that is lost with a damaged {SIGHTINGS_FILE}"
+    return Sightings((Sighting(NO_TIMELINE, place, Run(crc32(data or b"") << 1 | 1)),))
 
 
 def write_sightings(disk: Disk, sightings: Sightings) -> None:
     """Store them, unless the file has them already. Raises `DiskFailed`."""
     if sightings != read_sightings(disk):
-        replace_json(disk, ".", SIGHTINGS_FILE, sightings)
+        replace_json(disk, ".", SIGHTINGS_FILE, (_checksum(sightings), sightings))
 
 
 def kept_folders(disk: Disk) -> dict[int, str]:
@@ -118,8 +125,8 @@ def write_mark(disk: Disk, folder: str, mark: Unshared) -> None:
     replace_json(disk, folder, MARK_FILE, mark._asdict() | {"checksum": _checksum(mark)})
 
 
-def _checksum(mark: Unshared) -> int:
-    return crc32(json.dumps(mark).encode())
+def _checksum(content: Unshared | Sightings) -> int:
+    return crc32(json.dumps(content).encode())
 
 
 def _is_marked(disk: Disk, folder: str) -> bool:

@@ -164,6 +164,10 @@ class PeerProbes:
         link = self._links.get(member)
         return link is not None and link.has_replied and not link.is_silent(now)
 
+    def is_silent(self, member: MemberId, now: Millis) -> bool:
+        """Unlike with `hears`, a member is not silent before it has had time to answer."""
+        return member in self._links and self._links[member].is_silent(now)
+
     def shares_leader(self, member: MemberId, now: Millis) -> bool:
         """Return whether the node at a member's address has just answered that it has this member's leader."""
         link = self._links.get(member)

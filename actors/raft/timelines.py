@@ -890,7 +890,8 @@ class Timelines:
         return tuple([view_of(rival) for rival in self.rivals.values()])
 
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
-        return self.sightings.unheard(core, self.own, self.rivals)
+        keepers = [each for each in core.configuration.members if not self._probes.is_silent(each, core.now)]
+        return self.sightings.unheard(core, self.own, self.rivals, keepers)
 
     def shown_runs(self, core: Raft) -> tuple[Run, ...]:
         """Return those of `vanished` and of `views`."""
@@ -905,7 +906,7 @@ class Timelines:
             urls = parse_peer_urls(request.peer_urls[:1]) or ()
             self.on_unreported(core, request.member, urls, is_sure=False)
             # This directory can lie below a mount point. Then only the asker can tell of its writes later.
-            for url in connect_urls(urls) if self._age_ms(core, core.now) is not None else ():
+            for url in connect_urls(urls) if BEFORE_UPGRADE.id in self.rivals else ():
                 self._actor.emit(SendToUrl(url, codec.encode(self._report(core))))
         record = table.members.get(request.member)
         is_of_0_3 = request.newest_version < V0_4 and record is not None and record.peer_urls == request.peer_urls

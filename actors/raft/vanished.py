@@ -111,16 +111,18 @@ class Vanished:
         """Merge what a member knows. It can be of another history until it has committed an entry of our leader."""
         is_ours = reply.has_leader and reply.shares_leader and reply.committed.term == core.term
         own = [each for each in reply.sightings if each.keeper == sender]
-        # A repair gives a keeper another id, and an update another address.
+        # A repair gives a keeper another id, and an update another address. Only it knows which are the last.
         moved = [each.run for each in own if each not in self.known.seen]
+        marks = [each.run for each in (*self.known.seen, *own) if each.keeper]
         known = self.known._replace(seen=tuple([each for each in self.known.seen if each.run not in moved]))
         known = known.without(reply.ended if is_ours else ())
-        self._set(known.with_seen([*own, *(reply.sightings if is_ours else ())]))
+        self._set(known.with_seen([*own, *[each for each in reply.sightings if is_ours and each.run not in marks]]))
 
-    def unheard(self, core: Raft, own: TimelineId, rivals: Collection[TimelineId]) -> tuple[Sighting, ...]:
-        """Return the sightings of histories that are silent, and those whose keeper is gone."""
-        table, heard = core.configuration, [*rivals, *[own] * (core.now < self._split_until)]
-        keepers = table.members | table.awaited()
+    def unheard(
+        self, core: Raft, own: TimelineId, rivals: Collection[TimelineId], keepers: Collection[MemberId]
+    ) -> tuple[Sighting, ...]:
+        """Return the sightings of histories that are silent, and the marks that none of `keepers` reports itself."""
+        heard = [*rivals, *[own] * (core.now < self._split_until)]
         return tuple([
             each for each in self.known.seen
             if (each.keeper not in keepers if each.keeper else each.timeline not in heard)

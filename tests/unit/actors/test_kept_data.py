@@ -23,6 +23,7 @@ from protocol.entries import LOG_START, Entry, EntryKind, HardState
 from protocol.errors import DiskFailed, StartRefused
 from protocol.files import is_mount
 from protocol.node import InitialCluster
+from protocol.sightings import Run, Sighting, Sightings
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
@@ -32,14 +33,17 @@ from storage.kept_data import (
     COMPARED_FILE,
     LOGGED_FILE,
     MARK_FILE,
+    SIGHTINGS_FILE,
     Unshared,
     kept_folders,
     read_mark,
+    read_sightings,
     read_stories,
     uncompared_folders,
     unfinished_folder,
     unshared_folders,
     write_mark,
+    write_sightings,
 )
 from storage.snapshot_dirs import STAGE_DIR, STORE_DIR, finish_staged_install, is_installing, replace_store, stage_path
 from storage.volumes import RESERVE_FILE
@@ -384,3 +388,14 @@ def test_folder_that_cannot_be_read_is_still_a_finding(tmp_path: Path) -> None:
     with mock.patch("os.stat", side_effect=OSError(errno.EACCES, "Permission denied")):
         assert unshared_folders(PosixDisk(tmp_path)) == ["damaged.1"]
         assert (unfinished_folder(PosixDisk(tmp_path), 5, ()), uncompared_folders(PosixDisk(tmp_path))) == ("", [])
+
+
+def test_no_damage_of_their_file_ends_the_sightings(tmp_path: Path) -> None:
+    disk, known = PosixDisk(tmp_path), Sightings((Sighting(TimelineId(5), "http://n1:1", Run(7, 20)),))
+    assert read_sightings(disk) == Sightings()
+    write_sightings(disk, known)
+    whole = (tmp_path / SIGHTINGS_FILE).read_bytes()
+    for at in range(0, len(whole), 3):
+        (tmp_path / SIGHTINGS_FILE).write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
+        (seen,) = read_sightings(disk).seen
+        assert "damaged" in seen.peer_url

@@ -98,7 +98,7 @@ def test_only_the_directory_that_was_seen_ends_a_sighting(facts: dict[str, Any],
     tell(driver, **facts)
     driver.now += 20_000
     driver.turn()
-    assert shown(driver) == (SEEN,) * (not is_ended)
+    assert (SEEN in shown(driver)) != is_ended
 
 
 def test_person_ends_what_the_plan_has_shown_and_no_later_sighting() -> None:
@@ -117,13 +117,16 @@ def test_member_of_another_leader_is_believed_only_about_its_own_marks() -> None
     assert (driver.actor.timelines.memory.sightings.seen, shown(driver)) == ((mark,), ())
 
 
-def test_mark_is_a_finding_when_its_keeper_is_gone_until_a_successor_has_it() -> None:
+def test_mark_is_a_finding_when_its_keeper_is_gone_or_silent() -> None:
     driver, mark = pinging_driver(), Sighting(FOUNDED.id, URL, Run(9, 1), MemberId(99))
     tell(driver, sightings=(mark,))
     assert shown(driver) == (mark,)
     tell(driver, sightings=(mark._replace(keeper=N3),))
-    tell(driver, sightings=(mark,))
+    tell(driver, sightings=(mark._replace(peer_url="http://before:2380"),))
     assert not shown(driver)
+    driver.now += 60_000
+    driver.turn()
+    assert shown(driver) == (mark._replace(keeper=N3),)
 
 
 def test_directory_ends_the_run_of_its_marks_when_they_change() -> None:
