@@ -329,8 +329,9 @@ class Archive:
         """
         present: dict[str, str] = {}
         listed: set[str] = set()
+        shared: set[str] = set()
         if history := catalog.histories.get(generation):
-            listed = {file.name for file in history.files}  # a fresh copy can write the same name again
+            listed = {file.name for file in history.listed}  # a fresh copy can write the same name again
             newest = history.copies[-1] if history.copies else None
             shared, since = (history.pieces_of(newest), newest.point.index) if newest else (set(), 0)
             pieces = sorted(history.pieces.items(), key=lambda each: each[0] in shared)  # of two, the one in use
@@ -344,7 +345,7 @@ class Archive:
                 stored = StoreFile(name=name, size=file.size(), pieces=[])
                 for offset in range(0, stored.size, PIECE_BYTES):
                     fingerprint = self._fingerprint(name, file, offset)
-                    if fingerprint not in present:
+                    if not self._can_share(generation, present.get(fingerprint), shared):
                         stem = f"{generation.folder}/pieces/{point.index:012}-{fingerprint}"
                         data = file.read_at(offset, PIECE_BYTES)
                         if data != file.read_at(offset, PIECE_BYTES):  # its seal would vouch for a flipped bit
@@ -370,6 +371,11 @@ class Archive:
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST
         )
         self._unused.clear()
+
+    def _can_share(self, generation: Generation, piece: str | None, shared: set[str]) -> bool:
+        """A piece that no manifest names is read first, because anybody can give a name."""
+        name = f"{generation.folder}/pieces/{piece}"
+        return piece is not None and (piece in shared or name in self._intact or self.has_intact([name]))
 
     @contextmanager
     def _deleting_if_full(self, added: set[str]) -> Iterator[None]:

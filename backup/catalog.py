@@ -3,9 +3,15 @@
 A moment is restorable if a complete copy precedes it, and log files have all entries between them. Files may repeat and
 overlap each other.
 
-Invariants: a damaged file decides nothing; no time and no revision chooses between two branches.
+Invariants:
+
+- An invalid file counts as an absent one. Only where it can be all that is left of something, it leads to a refusal.
+- Where two files claim one entry, they are read before their names count (`History.decisive`).
+- No time and no revision chooses between two branches.
 """
 
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -13,7 +19,7 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, parse
+from backup.names import ENCRYPTED, Copy, File, Generation, LogFile, Note, Piece, Point, content_seal, parse
 from protocol.clocks import CLOCK_ERRORS_MAX, ClockError
 from protocol.documents.history import unix_ms_of
 from protocol.entries import STEP_MS_MAX, ZONES_MS, LogPosition
@@ -28,8 +34,6 @@ UNREADABLE: Final = "is missing, or may not be read"
 STARTS_MAX: Final = 100
 ABOUT_COPIES: Final = 2
 """Each `About` is written so often, or a damaged one would bring back the one before it."""
-ABOUTS_SKIPPED_MAX: Final = 10
-"""They are numbered in a row, so a damaged one that is further after a valid one is not the cluster's."""
 NAME_AHEAD_MS_MAX: Final = 86_400_000
 
 
@@ -196,10 +200,13 @@ class History:
 
     def __init__(self, generation: Generation, files: list[File], listing: Listing = Listing()) -> None:  # noqa: B008
         self.generation = generation
-        self.files = files
+        self.listed = files
+        """All files, also the invalid ones. Those are only named, deleted, or the reason for a refusal."""
         self.damaged = {file.name: listing.damaged[file.name] for file in files if file.name in listing.damaged}
         """What is wrong with files, as far as it is known, by name."""
-        self.is_attempt = _is_attempt(files, listing)
+        self.files = [file for file in files if self.damaged.get(file.name, UNREADABLE) == UNREADABLE]
+        """The files that are not known to be invalid."""
+        self.is_attempt = self._is_attempt(listing)
         """Whether a restore at the start has begun it, and has not won. It has never served, so its copy is no data."""
         valid = [file for file in files if file.name not in self.damaged]
         valid = [file for file in valid if not (self.is_attempt and isinstance(file, Copy))]
@@ -224,19 +231,12 @@ class History:
         self.damaged |= dict.fromkeys(forked, "is from one of two clusters that have written this generation")
         sound = [file for file in valid if file.name not in self.damaged]
         self._notes = sorted((file for file in sound if isinstance(file, Note)), key=lambda note: note.number)
-        abouts = [listing.contents[note.name] for note in self.notes("about")]
-        newest = max([0, *(note.number for note in self.notes("about"))])
-        later = [file for file in files if isinstance(file, Note) and file.kind == "about" and file.number > newest]
-        later = [note for note in later if not abouts or note.number <= newest + len(later) + ABOUTS_SKIPPED_MAX]
-        unread = [note.name for note in later if note.name in listing.unread]
-        if not (abouts or unread) and len(cut := [note.name for note in later if note.size]) >= ABOUT_COPIES:
-            unread = cut
-        is_unknown = len(unread) >= (ABOUT_COPIES if abouts else 1)
-        self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if is_unknown else ""
+        abouts, unread = [listing.contents[note.name] for note in self.notes("about")], self._unread_abouts(listing)
+        self.unread_about = f"{unread[-1]}: {self.damaged[unread[-1]]}" if unread else ""
         """Why its timeline and its `keep` are unknown, although they were written down."""
         self.noted_ms = max([0, *map(self._damaged_ms.__getitem__, unread)])
         """When the last unread note about it was written, by the clock of the bucket."""
-        self.about = next((each for each in reversed(abouts) if isinstance(each, About) and not is_unknown), None)
+        self.about = next((each for each in reversed(abouts) if isinstance(each, About) and not unread), None)
         """None in a backup of release 0.3, and with `unread_about`."""
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
         read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
@@ -252,6 +252,7 @@ class History:
         logs = [file for file in sound if isinstance(file, LogFile)]
         for log in sorted(logs, key=lambda log: (log.first, -log.last.index, log.name)):
             (self.redundant if self.logs and log.last.index <= self.logs[-1].last.index else self.logs).append(log)
+        self.decisive += self._rivals()
         self.ends = {file.name: _point_of(file) for file in moments if file.name not in self.damaged}
         self.points = list(self.ends.values())
         named = [*self.points, *sorted(map(_point_of, unread_moments))]
@@ -263,18 +264,48 @@ class History:
             if not self.spans or self.spans[-1].last.index < copy.point.index:
                 self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
 
+    def _is_attempt(self, listing: Listing) -> bool:
+        """A successor beats before it serves. If that note is lost, its log and its later notes still tell."""
+        notes = [file for file in self.listed if isinstance(file, Note)]
+        abouts = [each for note in notes if isinstance(each := listing.contents.get(note.name), About)]
+        has_beaten = any((note.kind, note.number) == ("seen", 0) for note in notes)
+        has_beaten &= not any(isinstance(file, Note) and file.kind == "withdrawn" for file in self.files)
+        has_run = has_beaten or any(isinstance(file, LogFile) for file in self.listed)
+        return bool(abouts) and all(each.is_successor and not each.copied for each in abouts) and not has_run
+
+    def _unread_abouts(self, listing: Listing) -> list[str]:
+        """Return the names of the notes that can be later than the last valid one."""
+        unread = [note for note in _abouts(self.listed) if note.name in listing.unread]
+        if valid := self.notes("about"):  # the cluster writes each content twice, which the names still show
+            seals = {note.name: content_seal(note.name) for note in unread if note.number > valid[-1].number}
+            counts = Counter(seals.values())
+            return [name for name, seal in seals.items() if counts[seal] >= ABOUT_COPIES]
+        # Without any note it would pass for a generation of release 0.3, which has promised no `keep`.
+        cut = [note for note in _abouts(self.listed) if note.size]
+        return [note.name for note in unread or (cut if len(cut) >= ABOUT_COPIES else [])]
+
+    def _rivals(self) -> list[str]:
+        """Return the names of the log files that share an entry, except the parts that a merge has read."""
+        pairs = [(before, log) for before, log in pairwise(self.logs) if log.first <= before.last.index]
+        names = [log.name for pair in pairs for log in pair]
+        for log in self.redundant:
+            chosen = self.logs[bisect_right(self.logs, log.first, key=lambda each: each.first) - 1]
+            is_part = log.level < chosen.level and self.stored_ms[log.name] <= self.stored_ms[chosen.name]
+            names += [chosen.name] if is_part else [chosen.name, log.name]
+        return names
+
     def _unread_moments(self, valid: list[LogFile | Copy]) -> list[LogFile | Copy]:
         """Return the files after the end that may not be read, unless one is all there is, or uploads have gone on."""
         uploads = [file for file in valid if isinstance(file, LogFile) and not file.level]  # a merge adds no entry
         since_ms = max([self.stored_ms[file.name] for file in uploads], default=0)
         unread = [f for f in self.files if isinstance(f, LogFile | Copy) and self.damaged.get(f.name) == UNREADABLE]
         later = [file for file in unread if _point_of(file) > self.end and self._damaged_ms[file.name] >= since_ms]
-        return later if len(self.files) > 1 else []
+        return later if len(self.listed) > 1 else []
 
     def _find_encryption(self) -> bool:
         if (self.about and self.about.is_encrypted) or any(each.recipients for each in self.manifests.values()):
             return True
-        named = sorted((file.size, file.name) for file in self.files if file.name.endswith(ENCRYPTED))
+        named = sorted((file.size, file.name) for file in self.listed if file.name.endswith(ENCRYPTED))
         is_unknown = self.unread_about or (self.unread_end and self.about is None)
         if is_unknown and any(self.damaged.get(name) == UNREADABLE for _, name in named):
             return True
@@ -295,6 +326,12 @@ class History:
         return bool(hidden)
 
     @property
+    def written_ms(self) -> list[int]:
+        """The bucket's times of the files that are known to be valid: its notes, its manifests and its end."""
+        known: list[File] = [*self._notes, *self.manifests, *self.logs[-1:]]
+        return [self.stored_ms[file.name] for file in known]
+
+    @property
     def is_in_use(self) -> bool:
         """Whether a leader has chosen to write here. One notes late writes without having looked."""
         return len(self.files) > len(self.notes("late"))
@@ -302,8 +339,8 @@ class History:
     @property
     def is_lost(self) -> bool:
         """Whether it has had data, and has no valid file of that. A single invalid file shows nothing."""
-        has_note = any(isinstance(file, Note) and file.kind == "about" and file.size for file in self.files)
-        has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.files)
+        has_note = any(note.size for note in _abouts(self.listed))
+        has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.listed)
         has_had_files = has_note and (has_moment or bool(self.about and self.about.copied))
         return self.end == NOWHERE and ((has_had_files and not self.is_attempt) or bool(self.notes("late")))
 
@@ -318,7 +355,7 @@ class History:
         if file is not None and not file.size:  # no member writes such a name
             return False
         if isinstance(file, Piece):
-            is_known = all(each in self.manifests for each in self.files if isinstance(each, Copy))
+            is_known = all(each in self.manifests for each in self.listed if isinstance(each, Copy))
             return not is_known or any(name.rpartition("/")[2] in self.pieces_of(copy) for copy in self.manifests)
         if isinstance(file, LogFile):
             return not any(first.index < file.first and file.last.index <= last.index for first, last in self.spans)
@@ -343,7 +380,7 @@ class History:
     def has_spoilt_copy(self) -> bool:
         """Whether a manifest after the last complete copy is damaged. A new copy ends that, also for an added file."""
         after = self.copies[-1].point.index if self.copies else 0
-        spoilt = [file for file in self.files if isinstance(file, Copy) and file.name in self.damaged]
+        spoilt = [file for file in self.listed if isinstance(file, Copy) and file.name in self.damaged]
         return any(after < file.point.index <= self.end.index for file in spoilt)
 
     def pieces_of(self, copy: Copy) -> set[str]:
@@ -612,19 +649,13 @@ class History:
         written_ms, is_end = self._damaged_ms.get(file.name), index == self.end.index
         later = [log for log in self.logs if written_ms is not None and self.stored_ms[log.name] > written_ms]
         if isinstance(file, Copy):  # it can be all that follows a gap
-            return is_end and file.point.revision > self.end.revision and not later
+            return is_end and file.point > self.end and file.point.revision > self.end.revision and not later
         is_refuted = is_end and any(log.last.index >= file.first for log in later)
         return file.first <= index + 1 <= file.last.index and not is_refuted
 
 
-def _is_attempt(files: list[File], listing: Listing) -> bool:
-    """A successor beats before it serves. If that note is lost, its log and its later notes still tell."""
-    notes = [file for file in files if isinstance(file, Note)]
-    abouts = [each for note in notes if isinstance(each := listing.contents.get(note.name), About)]
-    has_beaten = any((note.kind, note.number) == ("seen", 0) for note in notes)
-    has_beaten &= not any(note.kind == "withdrawn" for note in notes)
-    has_run = has_beaten or any(isinstance(file, LogFile) for file in files)
-    return bool(abouts) and all(each.is_successor and not each.copied for each in abouts) and not has_run
+def _abouts(files: list[File]) -> list[Note]:
+    return [file for file in files if isinstance(file, Note) and file.kind == "about"]
 
 
 def _has_all(later: Lineage, end: Point) -> bool:

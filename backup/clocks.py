@@ -46,7 +46,7 @@ def measurements(history: History) -> list[Measurement]:
 def unmeasured(history: History) -> list[Measurement]:
     """Return the files of each epoch that has uploaded writes, and no note. Before the first note, that is 0.3."""
     epochs = {each.at.epoch for each in measurements(history)}
-    is_of_0_3 = not any(isinstance(file, Note) and file.kind in ("about", "clock") for file in history.files)
+    is_of_0_3 = not any(isinstance(file, Note) and file.kind in ("about", "clock") for file in history.listed)
     first = min(epochs, default=history.end.epoch if is_of_0_3 else (0, 0))
     merged, found = {log.last for log in history.logs if log.level}, []
     for epoch, group in groupby(pairwise(history.points), key=lambda pair: pair[1].epoch):

@@ -171,6 +171,16 @@ def is_intact(name: str, data: bytes) -> bool:
     return sealed(stem, data, tail[8:]) == name
 
 
+def content_seal(name: str) -> tuple[int, int]:
+    """Return the size and a checksum of the content that a name promises; equal contents give equal results.
+
+    A CRC is linear, so the share of the name can be taken out of a seal without the content.
+    """
+    stem, size, tail = name.rsplit("-", 2)
+    of_zeros = sealed(stem, bytes(min(int(size), FILE_BYTES_MAX)), "")
+    return int(size), int(tail[:8], 16) ^ int(of_zeros[-8:], 16)
+
+
 def is_of_later_format(name: str, size: int) -> bool:
     """Return whether a later release has written a file. Its formats keep the folders of clusters, and the seal."""
     return size > 0 and re.fullmatch(rf"v([2-9]|\d\d+)/[0-9a-f]{{16}}/.*-{size}-[0-9a-f]{{8}}\..*", name) is not None

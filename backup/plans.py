@@ -67,7 +67,7 @@ class Ages:
 
     def __init__(self, own: History, ancestors: list[History], now_ms: int) -> None:
         """`now_ms` is the members' time; 0 if that is doubtful, and then nothing is old."""
-        self._stored_ms = max(own.stored_ms.values(), default=0)
+        self._stored_ms = max(own.written_ms, default=0)
         self._now_ms = 0 if own.end.is_doubtful else min(now_ms, own.end.unix_ms)
         # A directory can have the member's own clock. That can become wrong at a start or a jump, so the time across
         # one counts only after a day of other time, in which it is noticed.
@@ -121,7 +121,7 @@ def with_keep(about: About, history: History, keep_ms: int) -> About:
     """
     noted = history.about or about
     shortened_at = noted.shortened_at if noted.shortened_to_ms == keep_ms else history.end.index
-    copies = [file for file in history.files if isinstance(file, Copy)]  # also those that were not read
+    copies = [file for file in history.listed if isinstance(file, Copy)]  # also those that were not read
     if keep_ms < noted.keep_ms and any(copy.point.index <= shortened_at for copy in copies):
         return about.model_copy(
             update={"keep_ms": noted.keep_ms, "shortened_at": shortened_at, "shortened_to_ms": keep_ms}
@@ -145,15 +145,15 @@ def deletions(catalog: Catalog, own: Generation, now_ms: int, keep_ms: int) -> l
     kept: list[About] = []
     for other, about in list(line.items())[:-1]:
         later = [each for each, its in line.items() if each is not other and its.follows(about)]
-        began_ms = max([ages.of(_begun_by_ms(each), min(each.stored_ms.values())) for each in later], default=0)
-        ended_ms = ages.of(other.ended_ms(other.end, history.end.unix_ms), max(other.stored_ms.values()))
+        began_ms = max([ages.of(_begun_by_ms(each), min(each.written_ms)) for each in later], default=0)
+        ended_ms = ages.of(other.ended_ms(other.end, history.end.unix_ms), max(other.written_ms))
         # An idle ancestor that still runs has had that long to name a later generation as its branch.
         has_run_beside = any(map(other.has_run_beside, later))
         is_link = any(about.follows(each) and not line[history].follows(each) for each in kept)
         if min(ended_ms, began_ms) < longest_ms:
             kept.append(about)
         elif not has_run_beside and not is_link:
-            needless += sorted(other.files, key=lambda file: isinstance(file, Note))
+            needless += sorted(other.listed, key=lambda file: isinstance(file, Note))
     return needless
 
 
@@ -211,4 +211,4 @@ def _needless(history: History, age_ms: dict[Copy, int], keep_ms: int) -> list[F
             return file.point.index < base or file in thinned
         return file in redundant or (isinstance(file, LogFile) and file.last.index <= base)
 
-    return list(filter(is_needless, history.files))
+    return list(filter(is_needless, history.listed))

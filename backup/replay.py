@@ -166,7 +166,7 @@ class Replay:
                 done += 1
             except ArchiveError:
                 # Copies can have been thinned out meanwhile. Whether they had to stay is another check.
-                files = self._history(generation).files
+                files = self._history(generation).listed
                 left = [each for each in copies if each in files]
                 if left == copies or copies[-1] not in left:
                     raise

@@ -115,7 +115,7 @@ def withdraw(archive: Archive, history: History) -> None:
     """Delete the beat and the copy of an attempt. Its other notes stay, to explain a manifest that arrives late."""
     beats = [note for note in history.notes("seen") if note.number == 0]
     with suppress(BucketFailed):  # the bucket may refuse deletions
-        for file in (*beats, *(each for each in history.files if not isinstance(each, Note))):
+        for file in (*beats, *(each for each in history.listed if not isinstance(each, Note))):
             archive.delete(file)
 
 

@@ -308,7 +308,7 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
         "parent": parent and parent.generation.began_ms,
         "branch_index": child and child.last_inherited,
         "keep_ms": about and about.keep_ms,
-        "bytes": sum(file.size for file in history.files),
+        "bytes": sum(file.size for file in history.listed),
         "copies": [copy.point._asdict() for copy in history.copies],
         "restorable": [{"from": span.first._asdict(), "to": span.last._asdict()} for span in history.spans],
         "end": history.end._asdict(),
@@ -319,8 +319,8 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
 
 
 def _lines(history: History) -> Iterator[str]:
-    size = size_text(sum(file.size for file in history.files))
-    yield f"files {len(history.files)}, full copies {len(history.copies)}, {size}"
+    size = size_text(sum(file.size for file in history.listed))
+    yield f"files {len(history.listed)}, full copies {len(history.copies)}, {size}"
     for span in history.spans:
         yield f"restorable from {point_text(span.first)} to {point_text(span.last)}"
     if history.recipients:

@@ -130,7 +130,7 @@ def _attach(node: LocalClient, settings: FeederSettings, generation: int | None,
     if not state.is_following:
         raise NodeError("this cluster was promoted, and has writes of its own; a standby needs new directories")
     feeds.look(position)
-    if not feeds.history.files or generation not in (None, position.generation):
+    if not feeds.history.listed or generation not in (None, position.generation):
         raise ConfigError(f"this standby follows generation {position.generation}; another one needs new directories")
     for span in feeds.history.spans[-1:]:
         Source(
@@ -268,7 +268,7 @@ class Promotion:
         self._check_quiet(state, force=force)
         self._promised = reach.index if reach and self._to != HERE else 0
         lines = [f"Later writes are LOST, since {each.partition(';')[0]}." for each in problems]
-        if self._feeds is not None and self._feeds.history.files:
+        if self._feeds is not None and self._feeds.history.listed:
             end, stored_ms = point_text(self._feeds.history.end), max(self._feeds.history.stored_ms.values(), default=0)
             age = duration_text(max(time.time() - stored_ms / 1000, 0))
             kept = f"It gets all up to {point_text(reach) if reach and self._to == READABLE else self._to}"
