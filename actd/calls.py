@@ -324,7 +324,9 @@ def _read_revision(body: bytes) -> int:
         return found.revision
     first, last = found.between or (0, 0)
     if found.is_gap:
-        reason = "the log has a gap at that time, as at each start, election, restore or recovery"
+        reason = (
+            "the log has a gap at that time, as at each start, election, restore or recovery, and before version 0.4"
+        )
         remedy = f"unless writes were lost in it, give revision {first}, which is from before it"
         raise DoubtfulTime(first, last, f"{reason}; {remedy}")
     if not found.by_cluster:

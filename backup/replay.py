@@ -47,7 +47,7 @@ from storage.mvcc.records import (
     StoreState,
     unpack_state,
 )
-from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, has_open_gap, is_in_gap, last_doubt
+from storage.mvcc.stamps import ASKER_SKEW_MS, OPEN, closed_gap, has_open_gap, is_break, is_in_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 from storage.source import SOURCE_END, SOURCE_PREFIX
@@ -300,7 +300,7 @@ class Replay:
 
         If the log is deleted meanwhile and `can_begin_again`, it raises `FileDamaged` if a later copy will do.
         """
-        end, stop = history.end.index, _Stop(store, to)
+        end, stop = history.end.index, _Stop(store, to, history)
         while store.applied < end and not _has_arrived(store, to):
             require_readable(store.version, NEWEST)
             chain = history.logs_after(store.applied)
@@ -371,11 +371,13 @@ class Replay:
 class _Stop:
     """Finds the entry before which the restore of a time ends, and whether a restore may end where it is."""
 
-    def __init__(self, store: MvccStore, to: Target) -> None:
+    def __init__(self, store: MvccStore, to: Target, history: History) -> None:
         self._store, self.to = store, to
         self.last_entry: Entry | None = None
         """Of the previous file. The next one can have it too."""
         self._agreed = Point.of(store.state())
+        self._break_until_ms = max((each.taken_ms for each in history.copies if each.point == self._agreed), default=0)
+        """Before cluster version 0.4 a store notes no breaks. One can last from its time to this, as before a copy."""
         self._differing: LogFile | None = None
         self._was_replaced = False
         """Since that file, a member has got another store."""
@@ -413,21 +415,23 @@ class _Stop:
         if is_sure:
             self._sure_revision = store.revision
         if has_doubtful_time(entry) or not wanted_ms < unix_ms <= self.latest_ms:
+            self._break_until_ms = 0 if unix_ms else OPEN if is_break(entry) else self._break_until_ms
             return False
         if self.to.now_ms and unix_ms > self.to.now_ms + ASKER_SKEW_MS:
             raise ArchiveError(
                 f"the entries after revision {self._sure_revision} have times that have not come yet; give a revision"
             )
-        if is_in_gap(store.engine, store.state(), store.revision, wanted_ms) and (
-            is_sure or has_open_gap(store.engine)
-        ):
+        doubt = last_doubt(store.engine) if store.doubts % 2 else None
+        is_gap = is_in_gap(store.engine, store.state(), store.revision, wanted_ms)
+        is_gap |= store.version < V0_4 and 0 < store.unix_ms < wanted_ms < self._break_until_ms
+        # After doubtful writes, the store is no longer the moment before the gap.
+        if is_gap and (is_sure or (doubt and doubt.first > store.revision and has_open_gap(store.engine))):
             raise ArchiveError(
                 "writes may be missing for that time, which is in a gap of the log, as at each start, election, "
                 f"restore or recovery. The last moment before it is --to {ENTRY_PREFIX}{store.applied} (revision "
                 f"{store.revision}); `actd backup list` shows whether another --generation has later writes"
             )
         if not is_sure:
-            doubt = last_doubt(store.engine) if store.doubts % 2 else None
             first = self._sure_revision if doubt is None else min(self._sure_revision, doubt.first - 1)
             wrong = misleading(history, wanted_ms, NOWHERE._replace(revision=first), Point.of(store.state()))
             first = max(min([first, *(each.after.revision for each in wrong)]), 1)

@@ -30,6 +30,7 @@ from protocol.protobuf.rpc_pb2 import (
 )
 from protocol.types import LeaseId
 from protocol.varint import varint
+from protocol.versions import V0_4
 from storage.alarms import READS_REFUSED_IF_CORRUPT
 from storage.auth.apply import AUTH_READS, credentials, users_and_roles
 from storage.engine.engine import SLICE_ROWS, Engine, SliceBudget, sorted_in_slices
@@ -310,6 +311,8 @@ def advance_read(job: ReadJob) -> Result | bytes | None:
 
 def _revision_at(store: MvccStore, time: Time) -> RevisionAt:
     first, last = revisions_at(store.engine, store.state(), time.unix_ms, time.now_ms)
+    if store.version < V0_4:  # it notes no gaps, so each time can be in one
+        return RevisionAt(between=(first, last + 1), is_gap=True)
     if store.follows and last == store.revision:  # the source's next writes may be on their way
         last = 0
     errors = [

@@ -13,7 +13,7 @@ are kept beside the doubts, and it can tell which of the two clocks was the wron
 
 A *break* is the time between the last entry before an election or a jump of the clock and the first sure one after it.
 Only there can a rollback of the disks or of the memory hide writes, and nothing in the log shows whether one has. So no
-time in a break names a revision.
+time in a break names a revision. Cluster version 0.3 notes none, so all before the rise to 0.4 counts as one.
 
 Invariants: the rows depend only on the log, so nothing is concluded from one that a compaction may have deleted.
 Outside of doubtful stretches their times never decrease. Hash checks cover them, but not etcd's hashes and sizes.
@@ -39,6 +39,7 @@ from storage.mvcc.records import (
     HIGHEST_KEY,
     JUMP_KEY,
     LEAP_KEY,
+    RISE_KEY,
     STAMP,
     STAMP_END,
     STATE_KEY,
@@ -56,6 +57,7 @@ _KEY: Final = Struct(">cQ")
 _HEAD: Final = Struct(">QQ?")
 _DOUBT: Final = Struct(">QQQ")
 _TAKEN_BACK: Final = Struct(">QQ")
+_RISE: Final = Struct(">QQ")
 OPEN: Final = (1 << 63) - 1
 _GAP: Final = 1
 """This bit in the floor of an open doubt gives it a row also without revisions."""
@@ -70,6 +72,7 @@ TIME_KEYS: Final = (
     HIGHEST_KEY,
     JUMP_KEY,
     LEAP_KEY,
+    RISE_KEY,
     TAKEN_BACK_KEY,
     TERM_START_KEY,
     UNDONE_KEY,
@@ -143,7 +146,7 @@ class StampWriter:
         """Take the time of the next entry. Nothing is unwritten yet."""
         unix_ms = time_of(entry)
         if version >= V0_4 and is_break(entry):
-            self.begin_break()
+            self._begin_break()
         if unix_ms is None or version < V0_4:  # release 0.3 believes every time
             self.unix_ms = unix_ms or self.unix_ms
             return
@@ -162,7 +165,13 @@ class StampWriter:
             self.doubts += 1
             self._unwritten.changes[_doubt_key(OPEN)] = _DOUBT.pack(self._written + 1, self.unix_ms, 0)
 
-    def begin_break(self) -> None:
+    def note_rise(self) -> None:
+        """Let no time before the first sure one of cluster version 0.4 name a revision."""
+        self._begin_break()
+        if self.unix_ms:
+            self._unwritten.changes[RISE_KEY] = _RISE.pack(self._written, self.unix_ms)
+
+    def _begin_break(self) -> None:
         self._unwritten.changes[TERM_START_KEY] = b"1"
 
     def record(self, check: ClockCheck) -> None:
@@ -401,6 +410,8 @@ def _is_in_break(engine: Engine, state: StoreState, revision: int, unix_ms: int,
     """Return whether a break after `revision` has this time, or one that is up to `error_ms` from it."""
     first_ms, last_ms = min(max(unix_ms - error_ms, 0), OPEN), unix_ms + error_ms
     if last_ms > state.unix_ms > 0 and revision == state.revision and engine.get(TERM_START_KEY) is not None:
+        return True
+    if (rise := engine.get(RISE_KEY)) is not None and (revision, first_ms) < _RISE.unpack(rise):
         return True
     later = engine.scan(_break_key(revision, first_ms + 1), _break_key(revision + 1))
     return any(int.from_bytes(after, "big") < last_ms for _, after in later)  # wrong clocks make them overlap

@@ -307,7 +307,7 @@ class MvccStore(CommandHandlers):
         version = cluster_version_of(entry.data)
         if self.version < V0_4 <= version.number:
             self.auth.changed = True  # the gateway must end the tokens that were logged in plain text
-            self._stamps.begin_break()  # the start before it has noted none
+            self._stamps.note_rise()
         self.version = version.number
         self._writer.writes_stubs, self.auth.notes_passwords = self.version >= V0_3, self.version >= V0_4
         self._writer.unwritten.changes[VERSION_KEY] = pack_cluster_version(version)

@@ -109,9 +109,9 @@ def test_answer_of_raft_that_has_waited_is_no_wrong_clock() -> None:
 
 
 @pytest.mark.parametrize("errors_s", list(itertools.product((0, -30), (0, -30, 30), (0, 30))))
-@pytest.mark.parametrize("writes", [1, 3])
+@pytest.mark.parametrize("writes", [2, 3])
 def test_time_is_exact_or_refused_and_refused_only_near_a_wrong_clock(errors_s: tuple[int, ...], writes: int) -> None:
-    """Three boots, each with its own clock. The bucket's times of the files say nothing, as in a copy."""
+    """Three boots, each with its own clock and a gap. The bucket's times of the files say nothing, as in a copy."""
     world, true_ms, made = World(), START_MS, {}
     for error_s in (0, *errors_s, 0):
         true_ms, world.term, world.unix_ms = true_ms + 100_000, world.term + 1, None
@@ -128,9 +128,12 @@ def test_time_is_exact_or_refused_and_refused_only_near_a_wrong_clock(errors_s: 
         with suppress(ArchiveError):
             check_clock(replay, history, target, found := replay.point_at(GENERATION, target), is_for_keys=False)
             revision = found.revision
-        beside = max(at for at in made if at <= unix_ms), min(at for at in made if at > unix_ms)  # there is a gap
+        beside = max(at for at in made if at <= unix_ms), min(at for at in made if at > unix_ms)
         is_near = any(error_s and (abs(at - unix_ms) <= 30_000 or at in beside) for at, (_, error_s) in made.items())
-        assert revision == made[max(at for at in made if at <= unix_ms)][0] or (revision is None and is_near)
+        if beside[1] - beside[0] > 20_000:  # a boot
+            assert revision is None
+        else:
+            assert revision == made[beside[0]][0] or (revision is None and is_near)
         assert not clock_warning(history, target)
 
 
