@@ -25,6 +25,7 @@ from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.clocks import clock_error_text, clock_warning, errors_of, measurements, unmeasured, without_note
+from backup.gaps import gaps_of
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -311,6 +312,11 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
         "bytes": sum(file.size for file in history.listed),
         "copies": [copy.point._asdict() for copy in history.copies],
         "restorable": [{"from": span.first._asdict(), "to": span.last._asdict()} for span in history.spans],
+        "gaps": [
+            {"after": gap.after._asdict(), "before": gap.before and gap.before._asdict(), "cause": gap.cause}
+            for gap in gaps_of(history)
+        ],
+        "lacks": list(about.lacks if about else ()),
         "end": history.end._asdict(),
         "recipients": history.recipients,
         "damaged": history.damaged,
@@ -323,6 +329,9 @@ def _lines(history: History) -> Iterator[str]:
     yield f"files {len(history.listed)}, full copies {len(history.copies)}, {size}"
     for span in history.spans:
         yield f"restorable from {point_text(span.first)} to {point_text(span.last)}"
+    yield from (gap.text for gap in gaps_of(history))
+    for began_ms in history.about.lacks if history.about else ():
+        yield f"it lacks the last entries of generation {began_ms}, as after a rollback of the disks"
     if history.recipients:
         yield f"encrypted for {', '.join(history.recipients)}"
     if history.end == NOWHERE and history.pieces and not (history.is_lost or history.damaged):
@@ -339,7 +348,7 @@ def _lines(history: History) -> Iterator[str]:
 def list_generations(url: Url, as_json: Annotated[bool, typer.Option("--json", help="for programs")] = False) -> None:
     """Show the generations of a backup as a tree, and from when to when each is restorable. It needs no key.
 
-    The time between two spans or generations is a gap, for which writes may be missing.
+    It names the gaps, for which writes may be missing. The time between two generations is one too.
     """
     catalog = open_archive(url, ()).catalog()
     rows = catalog.tree()

@@ -1,15 +1,19 @@
-"""A time for which writes may be missing is refused, also at cluster version 0.3."""
+"""A time for which writes may be missing is refused, also at cluster version 0.3; `actd backup list` shows why."""
+
+import json
+from unittest import mock
 
 import pytest
-from test_archive import World
+from test_archive import HOUR_MS, World
 
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
 from backup.catalog import ArchiveError
+from commands.backup import list_generations
 from protocol.commands import EMPTY_BATCH
 from protocol.documents.history import Time
 from protocol.documents.rpc import encode
-from protocol.entries import LOG_START, EntryKind
+from protocol.entries import LOG_START, EntryKind, with_time
 from protocol.timeline import Origin
 from protocol.versions import V0_3, V0_4, Version
 from raft.configuration import Configuration
@@ -86,3 +90,47 @@ def test_refusal_names_no_write_from_after_a_gap_as_the_last_one_before_it() -> 
     world.seconds(1)
     with pytest.raises(ArchiveError, match="from 4 to 6"):
         world.restore(unix_ms=lost_ms)
+
+
+def listed(world: World, capsys: pytest.CaptureFixture[str]) -> tuple[str, dict]:
+    with mock.patch("commands.backup.open_archive", return_value=world.archive):
+        list_generations("", as_json=True)
+        documents = json.loads(capsys.readouterr().out)
+        list_generations("")
+    return capsys.readouterr().out, documents[-1]
+
+
+def test_list_shows_each_gap_around_the_times_that_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    world = world_at(V0_4)
+    text, document = listed(world, capsys)
+    assert ("gap" in text, document["gaps"]) == (False, [])
+    refused = [restart(world)]
+    lost = world.seconds(4)[-1]
+    world.bucket.delete(lost.name)
+    world.seconds(1)
+    world.copy()
+    world.seconds(1)
+    refused += [lost.last.unix_ms, world.now_ms + 30_000]
+    world.unix_ms += 60_000
+    apply_without_time(world, EntryKind.COMMANDS, with_time(EMPTY_BATCH, world.now_ms, has_jumped=True))
+    world.is_doubtful = True
+    world.seconds(1)
+    world.is_doubtful = False
+    world.seconds(2)
+    text, document = listed(world, capsys)
+    assert [gap["cause"] for gap in document["gaps"]] == ["election", "files", "clock"]
+    assert text.count("gap between revision") == 3
+    for gap, unix_ms in zip(document["gaps"], refused, strict=True):
+        assert gap["after"]["unix_ms"] < unix_ms < gap["before"]["unix_ms"]
+        with pytest.raises(ArchiveError):
+            world.restore(unix_ms=unix_ms)
+
+
+def test_list_shows_a_start_that_nothing_has_followed_and_a_rollback(capsys: pytest.CaptureFixture[str]) -> None:
+    world = world_at(V0_4)
+    restart(world)
+    restart(world)
+    world.describe(HOUR_MS, lacks=(7,))
+    text, document = listed(world, capsys)
+    assert [(gap["after"]["revision"], gap["before"]) for gap in document["gaps"]] == [(4, None)]
+    assert (document["lacks"], "last entries of generation 7" in text) == ([7], True)

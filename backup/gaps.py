@@ -1,0 +1,51 @@
+"""Where a generation can lack writes, as far as the names of its files tell. No IO.
+
+The bounds are the ends of files, so a gap can be much shorter than they are apart. Only a replay finds its entries.
+"""
+
+from collections.abc import Iterator
+from itertools import groupby, islice, pairwise
+from typing import Final, Literal, NamedTuple
+
+from backup.catalog import History, point_text
+from backup.names import Point
+
+Cause = Literal["files", "election", "clock"]
+
+_REASONS: Final = {
+    "files": "log files are missing",
+    "election": "a start or an election, at which a rollback can have lost writes",
+    "clock": "the clock has jumped or was doubtful",
+}
+
+
+class Gap(NamedTuple):
+    """Between these points lie times that a restore refuses. Without `before`, no later time is known."""
+
+    after: Point
+    before: Point | None
+    cause: Cause
+
+    @property
+    def text(self) -> str:
+        before = point_text(self.before) if self.before else "the end"
+        return f"a gap between {point_text(self.after)} and {before}: {_REASONS[self.cause]}"
+
+
+def gaps_of(history: History) -> list[Gap]:
+    """Return the gaps after its first restorable moment, oldest first. Elections with no time between are one."""
+    gaps = [Gap(before.last, after.first, "files") for before, after in pairwise(history.spans)]
+    gaps += [Gap(span.last, None, "files") for span in history.spans[-1:] if span.last.index < history.end.index]
+    for span in history.spans:
+        points = [point for point in history.points if span.first.index <= point.index <= span.last.index]
+        for _, same in groupby(_new_epochs(points), lambda gap: (gap.before, gap.cause)):
+            gaps.append(next(same))
+    return sorted(gaps, key=lambda gap: gap.after)
+
+
+def _new_epochs(points: list[Point]) -> Iterator[Gap]:
+    for at, (last, first) in enumerate(pairwise(points), 1):
+        if first.term != last.term or first.doubts > last.doubts + last.is_doubtful:
+            # The first entry of a term has no time, so the first file can end with the time before the gap.
+            later = (each for each in islice(points, at, None) if each.unix_ms > first.unix_ms)
+            yield Gap(last, next(later, None), "election" if first.term != last.term else "clock")
