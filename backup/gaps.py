@@ -13,7 +13,7 @@ from backup.names import Point
 Cause = Literal["files", "election", "clock"]
 
 _REASONS: Final = {
-    "files": "log files are missing",
+    "files": "log files are missing or damaged",
     "election": "a start or an election, at which a rollback can have lost writes",
     "clock": "the clock has jumped or was doubtful",
 }

@@ -274,7 +274,8 @@ def test_an_altered_file_is_named_and_leaves_no_directory(saved: Backup, tmp_pat
     file.unlink()
     (listed,) = json.loads(run(backup.app, "list", damaged.url, "--json"))
     assert [(span["from"]["revision"], span["to"]["revision"]) for span in listed["restorable"]] == [(3, 5)]
-    _, _, restorable, recipients, rest = run(backup.app, "list", damaged.url).splitlines()
+    _, _, restorable, gap, recipients, rest = run(backup.app, "list", damaged.url).splitlines()
+    assert gap.endswith("and the end: log files are missing or damaged")
     assert "from revision 3 of" in restorable
     assert "encrypted for age1" in recipients
     assert "to revision 5 of" in restorable
