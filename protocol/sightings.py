@@ -21,7 +21,7 @@ class Run(NamedTuple):
     """How far a process or a term has come. An older copy of a directory has its id, but goes on in another run."""
 
     id: Count = 0
-    """Odd, and as good as random."""
+    """As good as random; odd if a directory has named it."""
     extent: Count = 0
     """The index of its last entry; or, for marked data, the number of the newest folder."""
 

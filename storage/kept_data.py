@@ -78,8 +78,11 @@ def read_sightings(disk: Disk) -> Sightings:
 
 
 def write_sightings(disk: Disk, sightings: Sightings) -> None:
-    """Store them, unless the file has them already. Raises `DiskFailed`."""
-    if sightings != read_sightings(disk):
+    """Store them, unless the file has them already. Raises `DiskFailed`.
+
+    `shown` belongs with the identity: this file would outlast an older copy that is unpacked over the directory.
+    """
+    if (sightings := sightings._replace(shown=())) != read_sightings(disk):
         replace_json(disk, ".", SIGHTINGS_FILE, (_checksum(sightings), sightings))
 
 

@@ -23,7 +23,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_sil
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import Vanished, places_of
+from actors.raft.vanished import Vanished, listed_urls, places_of
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -442,6 +442,7 @@ class Timelines:
             writes=tuple([(key, counted(rival.writes)) for key, rival in self.rivals.items()]),
             rolled_back=(*rolled_back, *[self.own] * (self._contradicted_at is not None)),
             runs=self.sightings.runs(core),
+            shown=self.memory.sightings.shown,
             ticket=0,
             proofs=(),
             removed=(),
@@ -542,11 +543,17 @@ class Timelines:
             self._judge(core, now)
 
     def _note_sight(self, core: Raft, report: peer.TimelineReport, urls: tuple[str, ...]) -> None:
-        self.sightings.note(core, report.timeline, urls, report.runs[0], self.memory.former_urls)
+        """A drill runs elsewhere, and beside its original. A member that has gone away with its writes does not."""
+        table, member = core.configuration, report.member
+        if not (member in table.removed or self._probes.is_silent(member, core.now)):
+            urls = listed_urls(urls, table, self.memory.former_urls)
+        self.sightings.note(core, report.timeline, urls, report.runs[0])
+        self.sightings.hear(core, report.timeline, (report.runs[0], *report.shown), goes_on=report.has_leader)
 
     def on_diverged(self, core: Raft, report: peer.TimelineReport) -> None:
         """Note the report of another history of this timeline. It can run below a mount point, and vanish."""
         self._note_diverged(core, report.member, report.peer_urls, report.runs[1])
+        self.sightings.hear(core, self.own, (report.runs[1], *report.shown), goes_on=True)
         if report.ticket and self._can_report(core):
             self._actor.emit(Answer(codec.encode(self._report(core).model_copy(update={"rolled_back": (self.own,)}))))
 
@@ -558,11 +565,11 @@ class Timelines:
 
     def _note_diverged(self, core: Raft, sender: MemberId, urls: tuple[str, ...], run: Run) -> bool:
         """Return whether the other history can be at these addresses. A drill claims them too."""
-        self.sightings.on_split(core)
+        self.sightings.show(core, is_split=True)
         there = [member for member, each in core.configuration.members.items() if set(each.peer_urls) & set(urls)]
         if any(self._probes.shares_leader(member, core.now) for member in there):
             return False
-        self.sightings.note(core, self.own, urls, run, self.memory.former_urls)
+        self.sightings.note(core, self.own, listed_urls(urls, core.configuration, self.memory.former_urls), run)
         self._probes.claims.on_other_history(core, sender)
         return True
 
@@ -891,7 +898,7 @@ class Timelines:
 
     def vanished(self, core: Raft) -> tuple[Sighting, ...]:
         keepers = [each for each in core.configuration.members if not self._probes.is_silent(each, core.now)]
-        return self.sightings.unheard(core, self.own, self.rivals, keepers)
+        return self.sightings.unheard(core, keepers)
 
     def shown_runs(self, core: Raft) -> tuple[Run, ...]:
         """Return those of `vanished` and of `views`."""

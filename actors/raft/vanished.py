@@ -5,7 +5,7 @@ point, or be the volume of another cluster, and so can one that has kept them in
 have heard it can tell a person. `protocol.sightings` says what ends that.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 from zlib import crc32
 
@@ -27,10 +27,16 @@ UNNAMED_STEP_MS: Final = 10_000
 def places_of(report: TimelineReport, table: Configuration, *, is_vouched: bool) -> tuple[str, ...]:
     """Return where a rival is. One that `is_vouched` has got our call at a member's address, whatever URLs it names."""
     records = (table.members | table.awaited()).values()
-    if not is_vouched or any(set(each.peer_urls) & set(report.peer_urls) for each in records):
+    if not is_vouched or listed_urls(report.peer_urls, table):
         return report.peer_urls
     named = [each for each in records if each.name == report.name] or records
     return tuple([url for each in named for url in each.peer_urls])
+
+
+def listed_urls(urls: tuple[str, ...], table: Configuration, former: Collection[str] = ()) -> tuple[str, ...]:
+    """Return those that are of a member or of an awaited one, or lead to one of the `former` ones."""
+    known = [url for each in (table.members | table.awaited()).values() for url in each.peer_urls]
+    return tuple([url for url in urls if url in known or not set(former).isdisjoint(connect_urls((url,)))])
 
 
 class Vanished:
@@ -42,8 +48,8 @@ class Vanished:
         self.known, self._random_bits, self._remember = known, random_bits, remember
         self._id = 0
         self._knows_marks = False
-        self._split_until = 0
-        """For so long another history of the own timeline counts as heard."""
+        self._heard: dict[int, tuple[int, int]] = {}
+        """How far and until when another history has the run of a sighting, and so is a finding itself."""
         self._asking_until: dict[str, int] = {}
         """The same for the addresses at which a directory with data waits for its repair."""
 
@@ -69,21 +75,30 @@ class Vanished:
         """Note that another history can have heard of this one's writes; `is_split`: one of the same timeline."""
         self._set(self.known.with_shown(self.runs(core)[is_split]))
 
-    def note(self, core: Raft, timeline: TimelineId, urls: tuple[str, ...], run: Run, former: Collection[str]) -> None:
-        """Note that a history at these addresses has writes that ours lacks. Only a person ends one without a `run`.
+    def note(self, core: Raft, timeline: TimelineId, urls: tuple[str, ...], run: Run) -> None:
+        """Note that a history at these addresses has writes that ours lacks. Only a person ends one without a `run`."""
+        if urls and not run.id:
+            place = crc32(f"{timeline} {urls}".encode())
+            run = Run((self.runs(core)[1].id ^ place) & ~1, core.now // UNNAMED_STEP_MS)
+        self._set(self.known.with_seen([Sighting(timeline, url, run) for url in urls]))
+        self.hear(core, timeline, (run,), goes_on=False)
 
-        It counts at those of members, of awaited ones, and at the `former` ones.
+    def hear(self, core: Raft, timeline: TimelineId, runs: Sequence[Run], *, goes_on: bool) -> None:
+        """Note that a history with these runs answers. If the first `goes_on`, other members can have heard more of it.
+
+        Its timeline alone shows nothing, because an older copy has that too.
         """
-        table = core.configuration
-        places = [url for each in (table.members | table.awaited()).values() for url in each.peer_urls]
-        listed = [url for url in urls if url in places or not set(former).isdisjoint(connect_urls((url,)))]
-        if listed and not run.id:
-            run = Run(self.runs(core)[1].id ^ crc32(f"{timeline} {urls}".encode()) << 1, core.now // UNNAMED_STEP_MS)
-        self._set(self.known.with_seen([Sighting(timeline, url, run) for url in listed]))
+        self._heard = {key: heard for key, heard in self._heard.items() if heard[1] > core.now}
+        keys = {_key(each.timeline, each.run) for each in self.known.seen}
+        for at, run in enumerate(runs):
+            key = _key(timeline, run)
+            extent = COUNT_MAX if (goes_on and not at) or not run.id % 2 else run.extent
+            if key in keys and extent >= self._heard.get(key, (0, 0))[0]:
+                self._heard[key] = extent, _heard_until(core)
 
-    def on_split(self, core: Raft) -> None:
-        self._split_until = _heard_until(core)
-        self.show(core, is_split=True)
+    def _is_heard(self, core: Raft, sighting: Sighting) -> bool:
+        extent, until = self._heard.get(_key(sighting.timeline, sighting.run), (0, 0))
+        return core.now < until and extent >= sighting.run.extent
 
     def on_marks(self, newest: int | None) -> None:
         """Note the number of this directory's newest marked folder; 0 if it has none, None if that is unknown."""
@@ -118,16 +133,18 @@ class Vanished:
         known = known.without(reply.ended if is_ours else ())
         self._set(known.with_seen([*own, *[each for each in reply.sightings if is_ours and each.run not in marks]]))
 
-    def unheard(
-        self, core: Raft, own: TimelineId, rivals: Collection[TimelineId], keepers: Collection[MemberId]
-    ) -> tuple[Sighting, ...]:
+    def unheard(self, core: Raft, keepers: Collection[MemberId]) -> tuple[Sighting, ...]:
         """Return the sightings of histories that are silent, and the marks that none of `keepers` reports itself."""
-        heard = [*rivals, *[own] * (core.now < self._split_until)]
         return tuple([
             each for each in self.known.seen
-            if (each.keeper not in keepers if each.keeper else each.timeline not in heard)
+            if (each.keeper not in keepers if each.keeper else not self._is_heard(core, each))
             if core.now >= self._asking_until.get(each.peer_url, 0)
         ])  # fmt: skip
+
+
+def _key(timeline: TimelineId, run: Run) -> int:
+    """Each witness has an id of its own for a history that names none."""
+    return run.id if run.id % 2 else timeline
 
 
 def _heard_until(core: Raft) -> int:

@@ -385,7 +385,7 @@ class DataDirectory:
                 self._inquire()
         else:
             self._check_empty()
-            self.memory = Memory(sightings=self.memory.sightings.after_repair(is_marked=False))
+            self.memory = Memory(sightings=self.memory.sightings)
             if self._join is None:
                 self._inquire()
             else:
@@ -673,7 +673,8 @@ class DataDirectory:
             is_copy = is_other_place(self._place, self.path)
             self._led_urls, last_path = list(known.get("peer_urls", ["unknown"])), Path(known.get("path", self.path))
             has_moved = self._led_urls not in ([], self._own_urls)
-            facts = self.memory._replace(is_copy=is_copy, has_moved=has_moved)._asdict()
+            sightings = self.memory.sightings._replace(shown=known.get("shown", ()))
+            facts = self.memory._replace(is_copy=is_copy, has_moved=has_moved, sightings=sightings)._asdict()
             facts |= dict(zip(_REMEMBERED, (met, kept, sum(withdrawn), sum(superseded)), strict=True))
             facts |= {key: known[key] for key in _STORED if key in known}
             self.memory = TypeAdapter(Memory).validate_python([*facts.values()])
@@ -804,6 +805,7 @@ class DataDirectory:
                 "is_fork": self.is_fork,
                 "origin_urls": self._origin_urls,
                 "backup": self.last_backup,
+                "shown": memory.sightings.shown,
                 **{key: getattr(memory, key) for key in _STORED},
                 "lost": self._loss and (self._loss.damage, str(self._loss), self._loss.unshared_after),
                 **{key: list(map(timeline_text, ids)) for key, ids in zip(_REMEMBERED, remembered, strict=True)},

@@ -484,6 +484,8 @@ class TimelineReport(Message):
     member: MemberId = NO_MEMBER
     runs: tuple[Run, Run] = (Run(), Run())
     """Those of its term and of its process, as `actors.raft.vanished.Vanished.runs`."""
+    shown: Annotated[tuple[Run, ...], Field(max_length=SIGHTINGS_MAX)] = ()
+    """The earlier ones whose writes its directory has."""
 
     def calls(self, cluster: ClusterId, name: str, peer_urls: tuple[str, ...], *, is_guess: bool) -> bool:
         """Return whether it is for this node. An address can have gone to any other cluster, and to a namesake.

@@ -21,7 +21,8 @@ from config.cluster import ClusterConfig
 from protocol.damage import Damaged
 from protocol.entries import Entry, EntryKind, HardState
 from protocol.errors import StartRefused
-from protocol.timeline import EMPTY_LINEAGE
+from protocol.sightings import Run, Sighting, Sightings
+from protocol.timeline import EMPTY_LINEAGE, TimelineId
 from protocol.types import Index, Term
 from protocol.versions import OLDEST, V0_4
 from raft.configuration import founding_configuration
@@ -425,3 +426,20 @@ def test_log_shows_whether_data_without_an_identity_predates_timelines(
         with pytest.raises(Damaged):
             damaged.open()
         assert predates_timelines(damaged) == predates
+
+
+@pytest.mark.parametrize("is_overlaid", [False, True])
+def test_older_copy_over_a_directory_keeps_what_it_has_seen_and_ends_nothing(
+    tmp_path: Path, *, is_overlaid: bool
+) -> None:
+    known = Sightings((Sighting(TimelineId(5), "http://n2:1", Run(7, 20)),), shown=(Run(9, 30),))
+    start_once(tmp_path / "data")
+    shutil.copytree(tmp_path / "data", tmp_path / "saved")
+    with closing(directory(tmp_path / "data")) as one:
+        one.open()
+        one.remember(one.memory._replace(sightings=known))
+    if is_overlaid:
+        shutil.copytree(tmp_path / "saved", tmp_path / "data", dirs_exist_ok=True)
+    with closing(directory(tmp_path / "data")) as again:
+        again.open()
+        assert again.memory.sightings == (known._replace(shown=()) if is_overlaid else known)

@@ -160,13 +160,36 @@ def test_choice_ends_no_writes_of_a_rival_that_are_later_than_its_plan() -> None
     assert timelines.memory.sightings.seen
 
 
-@pytest.mark.parametrize("is_former", [False, True])
-def test_rival_counts_at_the_address_of_a_member_that_a_force_has_removed(*, is_former: bool) -> None:
-    driver, urls = starting(), ("http://n9:2380",)
+@pytest.mark.parametrize("original", ["answers", "is silent", "was forced out"])
+def test_rival_at_another_address_counts_unless_it_runs_beside_its_original(original: str) -> None:
+    driver, urls = pinging_driver(), ("http://n9:2380",)
     timelines = driver.actor.timelines
-    timelines.memory = timelines.memory._replace(former_urls=urls * is_former)
-    timelines._note_sight(raft_of(driver), peer.BLANK_REPORT, urls)
-    assert len(timelines.memory.sightings.seen) == is_former
+    timelines.memory = timelines.memory._replace(former_urls=urls * (original == "was forced out"))
+    driver.now += 60_000 * (original == "is silent")
+    driver.turn()
+    timelines._note_sight(raft_of(driver), peer.BLANK_REPORT.model_copy(update={"member": N3}), urls)
+    assert len(timelines.memory.sightings.seen) == (original != "answers")
+
+
+@pytest.mark.parametrize(("run", "has_leader", "is_shown"), [(7, True, False), (7, False, True), (0, False, False)])
+def test_what_another_witness_has_heard_has_not_vanished_while_it_goes_on(
+    run: int, *, has_leader: bool, is_shown: bool
+) -> None:
+    driver = starting()
+    hear_rival(driver, Run(run, 19), has_leader=has_leader)
+    driver.actor.timelines.sightings._set(Sightings((SEEN._replace(run=Run(run or 8, 20)),)))
+    assert bool(shown(driver)) == is_shown
+
+
+@pytest.mark.parametrize("is_image", [False, True])
+def test_rival_hides_only_the_runs_that_it_has(*, is_image: bool) -> None:
+    driver = starting()
+    hear_rival(driver, SEEN.run)
+    assert not shown(driver)
+    driver.now += 60_000
+    driver.turn()
+    hear_rival(driver, Run(11, 25), shown=(Run(7, 20 - is_image),))
+    assert shown(driver) == (SEEN,) * is_image
 
 
 def test_members_of_one_term_share_a_run_for_other_timelines_only() -> None:
