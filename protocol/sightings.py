@@ -79,9 +79,9 @@ class Sightings(NamedTuple):
         """Replace the run of its marked folders. Only this directory knows that the former one is over."""
         return self._replace(mark=mark, ended=_with_runs(self.ended, [self.mark] if self.mark.id else []))
 
-    def after_repair(self, *, is_marked: bool) -> Sightings:
-        """Return what stays when the data is moved aside. Without a mark, a later repair can delete that."""
-        return self if is_marked else self._replace(shown=())
+    def after_repair(self, marked_until: int) -> Sightings:
+        """Return what stays when the data is moved aside, and a marked folder has it up to this index."""
+        return self._replace(shown=tuple([each for each in self.shown if each.extent <= marked_until]))
 
 
 def _is_covered(sighting: Sighting, runs: Iterable[Run]) -> bool:

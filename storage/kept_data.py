@@ -10,6 +10,7 @@ only when a newer copy of all its parts is durable.
 
 import json
 import re
+import secrets
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -66,7 +67,6 @@ def read_stories(disk: Disk) -> list[RepairStory]:
 
 def read_sightings(disk: Disk) -> Sightings:
     """Return those of a node. If their file is damaged, one stands for all, and only a person can end it."""
-    data: bytes | None = b""
     with suppress(ValueError, DiskFailed):
         if (data := read_file(disk, SIGHTINGS_FILE)) is None:
             return Sightings()
@@ -74,7 +74,7 @@ def read_sightings(disk: Disk) -> Sightings:
         if checksum == _checksum(sightings):
             return sightings
     place = f"an address that is lost with a damaged {SIGHTINGS_FILE}"
-    return Sightings((Sighting(NO_TIMELINE, place, Run(crc32(data or b"") << 1 | 1)),))
+    return Sightings((Sighting(NO_TIMELINE, place, Run(secrets.randbits(62) << 1)),))
 
 
 def write_sightings(disk: Disk, sightings: Sightings) -> None:

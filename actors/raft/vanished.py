@@ -6,6 +6,7 @@ have heard it can tell a person. `protocol.sightings` says what ends that.
 """
 
 from collections.abc import Callable, Collection, Sequence
+from hashlib import sha256
 from typing import Final
 from zlib import crc32
 
@@ -48,6 +49,8 @@ class Vanished:
         self.known, self._random_bits, self._remember = known, random_bits, remember
         self._id = 0
         self._knows_marks = False
+        self._marks: dict[MemberId, list[Run]] = {}
+        """Those that each member has last called its own. An older copy of its directory has its id too."""
         self._heard: dict[int, tuple[int, int]] = {}
         """How far and until when another history has the run of a sighting, and so is a finding itself."""
         self._asking_until: dict[str, int] = {}
@@ -61,15 +64,16 @@ class Vanished:
         """Return the runs by which another timeline, and another history of this one, know its writes.
 
         All members have the first, so any can end it: its id is the term of the last entry (thesis, section 3.5), and
-        each start skips terms at random. An only member skips none, and machines that resume with their memory split a
-        timeline within one term. So the second is that of this process.
+        each start skips terms at random. An only member skips none, but its copies add members with other ids. The
+        second is that of this process: machines that resume with their memory split a timeline within one term.
         """
         self._id = self._id or self._random_bits(63) | 1
         table, last = core.configuration, core.log.last
         process = Run(self._id, last.index)
         if len(table.members) == 1 or not table.lineage[-1].is_named:
             return process, process
-        return Run((table.lineage[-1].id ^ last.term << 1) & COUNT_MAX | 1, last.index), process
+        digest = sha256(f"{table.lineage[-1].id} {last.term} {sorted(table.members)}".encode()).digest()
+        return Run(int.from_bytes(digest[:8]) & COUNT_MAX | 1, last.index), process
 
     def show(self, core: Raft, *, is_split: bool) -> None:
         """Note that another history can have heard of this one's writes; `is_split`: one of the same timeline."""
@@ -100,6 +104,9 @@ class Vanished:
         extent, until = self._heard.get(_key(sighting.timeline, sighting.run), (0, 0))
         return core.now < until and extent >= sighting.run.extent
 
+    def _is_kept(self, mark: Sighting, keepers: Collection[MemberId]) -> bool:
+        return mark.keeper in keepers and mark.run in self._marks.get(mark.keeper, [mark.run])
+
     def on_marks(self, newest: int | None) -> None:
         """Note the number of this directory's newest marked folder; 0 if it has none, None if that is unknown."""
         self._knows_marks |= newest is not None
@@ -126,6 +133,8 @@ class Vanished:
         """Merge what a member knows. It can be of another history until it has committed an entry of our leader."""
         is_ours = reply.has_leader and reply.shares_leader and reply.committed.term == core.term
         own = [each for each in reply.sightings if each.keeper == sender]
+        self._marks = {each: runs for each, runs in self._marks.items() if each in core.configuration.members}
+        self._marks |= {sender: [each.run for each in own], core.member: []}
         # A repair gives a keeper another id, and an update another address. Only it knows which are the last.
         moved = [each.run for each in own if each not in self.known.seen]
         marks = [each.run for each in (*self.known.seen, *own) if each.keeper]
@@ -137,7 +146,7 @@ class Vanished:
         """Return the sightings of histories that are silent, and the marks that none of `keepers` reports itself."""
         return tuple([
             each for each in self.known.seen
-            if (each.keeper not in keepers if each.keeper else not self._is_heard(core, each))
+            if not (self._is_kept(each, keepers) if each.keeper else self._is_heard(core, each))
             if core.now >= self._asking_until.get(each.peer_url, 0)
         ])  # fmt: skip
 

@@ -551,6 +551,7 @@ class DataDirectory:
         try:
             if (mark := repair.unshared(disk, int(time.time()))) and any(map(disk.exists, DATA)):
                 mark_folder(disk, DATA, mark)  # only the old timeline shows that it is needed
+            marked = self.read_log() if mark and repair.sightings.shown and disk.exists(STORE_DIR) else None
             # Before anything moves, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
             # After a volume has come late, log and store are no pair, and their partners are in the older folders.
@@ -568,7 +569,7 @@ class DataDirectory:
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
             self._incarnation, self._was_replaced, self._loss = 0, True, None
-            self.memory = repair.memory_after(is_marked=mark is not None)
+            self.memory = repair.memory_after(marked.last if marked else 0)
             if not exists(self._log_parent / WAL_DIR):
                 self._link_log()
             self._write()

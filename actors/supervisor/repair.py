@@ -370,10 +370,10 @@ class Repair:
             return earlier
         return Unshared(after, self._old_store, unix_s, str(self.damaged))
 
-    def memory_after(self, *, is_marked: bool) -> Memory:
-        """Return what the node remembers with its new identity. `is_marked`: it has `unshared` data."""
+    def memory_after(self, marked_until: int) -> Memory:
+        """Return what the node remembers with its new identity. The index is as in `Sightings.after_repair`."""
         assert self.joined is not None, "the repair was granted"
-        return Memory(self.joined.timeline, sightings=self.sightings.after_repair(is_marked=is_marked))
+        return Memory(self.joined.timeline, sightings=self.sightings.after_repair(marked_until))
 
     def set_aside(self, disk: Disk, unix_s: int, *, supersedes: bool) -> RepairStory:
         """Move the old data aside as `move_aside` does, and note the repair. The caller then stores the new identity.

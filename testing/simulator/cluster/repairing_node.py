@@ -19,9 +19,10 @@ from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.peer_header import ANONYMOUS_HEADER
 from protocol.sightings import Sightings
 from protocol.timeline import NO_TIMELINE
-from protocol.types import NO_MEMBER, NO_STORE, MemberId, StoreId
+from protocol.types import COUNT_MAX, NO_MEMBER, NO_STORE, MemberId, StoreId
 from raft.configuration import founding_configuration
 from storage.kept_data import read_stories
+from storage.snapshot_dirs import STORE_DIR
 from storage.wal.reader import WAL_DIR
 from testing.simulator.checks.tracked_logs import NodeLogs
 from testing.simulator.cluster.cluster import SimCluster
@@ -185,7 +186,8 @@ class RepairingNode:
         self._owner.has_had_log |= node.disk.exists(WAL_DIR)
         if world.faults_active and node.rng.random() < CUT_CHANCE:
             node.faulty_disk.cut_power_after(node.rng.randrange(25))
-        kept = repair.memory_after(is_marked=repair.unshared(node.disk, 0) is not None)
+        is_marked = repair.unshared(node.disk, 0) is not None and all(map(node.disk.exists, (WAL_DIR, STORE_DIR)))
+        kept = repair.memory_after(COUNT_MAX * is_marked)
         node.memory = node.memory._replace(timeline=joined.timeline)
         try:
             repair.note_log(node.faulty_disk, node.faulty_disk)

@@ -950,7 +950,7 @@ def test_damaged_node_remembers_a_stranger_with_writes_at_a_members_address(writ
         "runs": (Run(7), Run(9)),
     }
     repair._on_report(peer.BLANK_REPORT.model_copy(update=facts))
-    seen = [each[:2] for each in repair.memory_after(is_marked=False).sightings.seen]
+    seen = [each[:2] for each in repair.memory_after(0).sightings.seen]
     assert seen == [(FOUNDED.id, urls[0])] * (writes > 0)
 
 

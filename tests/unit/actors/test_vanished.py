@@ -122,8 +122,11 @@ def test_mark_is_a_finding_when_its_keeper_is_gone_or_silent() -> None:
     tell(driver, sightings=(mark,))
     assert shown(driver) == (mark,)
     tell(driver, sightings=(mark._replace(keeper=N3),))
-    tell(driver, sightings=(mark._replace(peer_url="http://before:2380"),))
+    tell(driver, sightings=(mark._replace(peer_url="http://before:2380"), mark._replace(keeper=N3)))
     assert not shown(driver)
+    tell(driver)
+    assert shown(driver), "an older copy of its directory answers"
+    tell(driver, sightings=(mark._replace(keeper=N3),))
     driver.now += 60_000
     driver.turn()
     assert shown(driver) == (mark._replace(keeper=N3),)
@@ -197,6 +200,8 @@ def test_members_of_one_term_share_a_run_for_other_timelines_only() -> None:
     core = raft_of(starting())
     first, second = (Vanished(Sightings(), lambda _bits, at=at: at, print).runs(core) for at in (3, 5))
     assert (first[0] == second[0], first[1] == second[1]) == (True, False)
+    core.configuration.members[MemberId(99)] = core.configuration.members.pop(N3)
+    assert Vanished(Sightings(), lambda _bits: 3, print).runs(core)[0] != first[0], "a copy has grown in that term"
 
 
 @pytest.mark.parametrize("writes", [0, 2])

@@ -43,7 +43,9 @@ def test_sighted_write_is_kept_or_shown(seed: int) -> None:
         elif step in ("restart", "mount", "repair"):
             here = replace(rng.choice(images)) if step == "mount" else here
             if step == "repair" and rng.random() < 0.5:
-                here.known, here.writes = here.known.after_repair(is_marked=False), frozenset()
+                until = rng.randrange(4)
+                here.known = here.known.after_repair(until)
+                here.writes = frozenset(each for each in here.writes if each[1] <= until)
             here.run = Run(rng.getrandbits(62) | 1, rng.randrange(3))
         elif step == "ping":
             witness = witness.without(here.known.shown)
