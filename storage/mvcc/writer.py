@@ -186,8 +186,7 @@ class KeyWriter:
         changes[old_key(key, main, sub)] = pack_old_version(PUT, self.main)
         changes[old_key(key, self.main, self.sub)] = _OLD_TOMBSTONE
         self._move(key, self._attached_to(key, record), 0)
-        self._recent_versions.pop(key, None)
-        self._older_versions.pop(key, None)  # a key can be in both, and the older one would bring it back
+        self.forget(key)
         self.keys.discard(key)
         self.size_in_use += len(tombstone) + LOG_KEY_BYTES
         self.checksum += crc32(tombstone) - crc32(record) + old_version_checksum(key, main, sub, self.main)
@@ -228,6 +227,11 @@ class KeyWriter:
     def record(self, key: bytes) -> bytes | None:
         """Return the record or the stub of the live version of `key`, or None."""
         return self.unwritten.get(KV + key)
+
+    def forget(self, key: bytes) -> None:
+        """Drop `key` from both generations of the cache."""
+        self._recent_versions.pop(key, None)
+        self._older_versions.pop(key, None)
 
     def mod_revision(self, key: bytes) -> int:
         """Return the mod revision of the live version of `key`, or 0; a put of the key then finds it in the cache."""
@@ -290,6 +294,8 @@ def do_put(put: PutRequest, writer: KeyWriter, room: Room) -> Encoded:
     if previous is not None:
         value = value_of(with_checked_value(writer.unwritten, previous)) if put.ignore_value else value
         lease = lease_of(previous) if put.ignore_lease else lease
+    if put.ignore_value or put.ignore_lease:  # the checksum must lose the row as it was read, not as it was written
+        writer.forget(put.key)
     writer.put(put.key, value, lease)
     if put.ignore_value:
         writer.count_pending(len(value))

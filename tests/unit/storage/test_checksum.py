@@ -200,11 +200,12 @@ def test_rows_that_a_command_writes_leave_the_state_of_an_older_store_as_release
     assert driver.store.engine.get(STATE_KEY) == state
 
 
-@pytest.mark.parametrize("table", [KV, LOG])
-def test_wrong_row_shows_after_it_was_replaced_and_compacted(table: bytes) -> None:
+@pytest.mark.parametrize(("table", "is_cached"), [(KV, False), (KV, True), (LOG, False)])
+def test_wrong_row_shows_after_it_was_replaced_and_compacted(table: bytes, *, is_cached: bool) -> None:
     driver = rise(new_driver())
     driver.put(b"account", b"balance=100")
-    driver.restart(crash=True)
+    if not is_cached:
+        driver.restart(crash=True)
     falsify(driver, table)
     driver.put(b"account", b"", ignore_value=True)
     driver.compact(driver.store.revision)
