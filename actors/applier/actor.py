@@ -589,7 +589,9 @@ class ApplierActor:
         if message.result == "agreed" and store.kin and not store.is_copy:
             store.verified()
         if message.result in ("doubted", "decided", "agreed"):
-            return self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT))
+            if differs := self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT)):
+                self._scrub.begin(self._scheduler.now)  # the store's own checksum can decide
+            return differs
         if message.witnesses < 2:
             self._predecessor.note_only_witness()
         return self._predecessor.confirm(store, partial(self._on_confirmed, message, store))

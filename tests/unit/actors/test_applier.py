@@ -866,6 +866,17 @@ def test_first_alarm_of_its_own_size_begins_a_scrub(tmp_path: Path) -> None:
     node.stop()
 
 
+def test_difference_that_nobody_decides_begins_a_scrub(tmp_path: Path) -> None:
+    node = Node(tmp_path, scrubs=True)
+    node.open()
+    next_scrub(node)
+    began = node.now
+    node.turn(StoreCompared(number=Index(5), result="doubted"))
+    next_scrub(node)
+    assert node.now - began < CONFIG.storage.scrub_interval_ms // 2
+    node.stop()
+
+
 @pytest.mark.parametrize("results", [["doubted", "agreed"], ["doubted", "decided", "agreed"], ["agreed"]])
 def test_difference_stays_a_finding_if_it_ends_undecided(tmp_path: Path, results: list[str]) -> None:
     node = Node(tmp_path)
