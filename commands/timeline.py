@@ -103,7 +103,9 @@ def rival_for(known: Circumstances, timeline: str) -> RivalView | None:
 
 def plan_text(rival: RivalView | None, states: States) -> str:
     names = ", ".join(sorted(state.name for state in states.values()))
-    absent = {record.name for member, record in table_of(states).members.items() if member not in states}
+    absent = {
+        record.name or f"{member:x}" for member, record in table_of(states).members.items() if member not in states
+    }
     silent = sorted(absent - {rival.member} if rival is not None else absent)
     rest = f"\nNo answer from {', '.join(silent)}: repeat this there if they return." if silent else ""
     if rival is None:

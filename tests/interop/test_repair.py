@@ -414,6 +414,31 @@ def test_only_member_stops_at_a_changed_row_and_its_store_can_be_saved(tmp_path:
 
 
 @pytest.mark.long
+def test_store_that_two_changed_ones_have_outvoted_serves_again_by_hand(tmp_path: Path) -> None:
+    with cluster(tmp_path, "--snapshot-catchup-entries=1000") as members:
+        right, *wrong = members
+        with Client(f"http://{right.endpoint}") as client:
+            client.put("account", "balance=100")
+        write(right, KEYS)
+        for member in members:
+            member.stop()
+        for member in wrong:
+            with closing(RocksEngine(member.data, "store", StorageConfig())) as engine:
+                engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(b"A", b"z")])
+        start(*wrong)
+        right.start()
+        for member in wrong:
+            member.await_line("shows that a row has changed")
+        right.stop()
+        (right.data / "store" / "DIFFERS").unlink()
+        start(right)
+        for member in wrong:
+            member.await_line("repair_finished")
+            with Client(f"http://{member.endpoint}") as client:
+                assert client.get("account").value == b"balance=100"
+
+
+@pytest.mark.long
 def test_copy_that_its_only_witness_contradicts_after_a_recovery_waits_for_a_person(tmp_path: Path) -> None:
     with cluster(tmp_path, *RARE_CHECKS) as members:
         survivor, *others = members
