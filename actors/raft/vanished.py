@@ -1,4 +1,4 @@
-"""Histories that had writes of their own at a member's address, and are no longer heard.
+"""Histories that had writes of their own, and are no longer heard.
 
 That is another timeline, or this one on older directories that have gone on. Such a directory can lie below a mount
 point, or be the volume of another cluster, and so can one that has kept them in a marked folder. Then only those who
@@ -54,7 +54,7 @@ class Vanished:
         self._heard: dict[int, tuple[int, int]] = {}
         """How far and until when another history has the run of a sighting, and so is a finding itself."""
         self._asking_until: dict[str, int] = {}
-        """The same for the addresses at which a directory with data waits for its repair."""
+        """Until when a directory with data is known to wait for its repair at an address."""
 
     def _set(self, known: Sightings) -> None:
         self.known = known
@@ -115,6 +115,12 @@ class Vanished:
 
     def end(self, runs: Collection[Run]) -> None:
         self._set(self.known.without(runs))
+
+    def end_drill(self, timeline: TimelineId, urls: tuple[str, ...]) -> None:
+        """End what was noted of a copy while its original was down, unless that history was also seen elsewhere."""
+        seen = [each for each in self.known.seen if each.timeline == timeline]
+        if all(each.peer_url in urls for each in seen):
+            self.end([each.run for each in seen])
 
     def on_repair_request(self, core: Raft, request: RepairRequest) -> None:
         record = core.configuration.members.get(request.member) or core.configuration.returning.get(request.member)

@@ -9,6 +9,7 @@ from test_peer_admission import raft_of
 from test_probes import pinging_driver
 from test_raft import N2, N3, RaftDriver
 
+from actors.raft.probes import PING_INTERVAL_MS
 from actors.raft.vanished import Vanished, places_of
 from protocol.entries import LOG_START, LogPosition
 from protocol.messages import peer
@@ -168,10 +169,14 @@ def test_rival_at_another_address_counts_unless_it_runs_beside_its_original(orig
     driver, urls = pinging_driver(), ("http://n9:2380",)
     timelines = driver.actor.timelines
     timelines.memory = timelines.memory._replace(former_urls=urls * (original == "was forced out"))
-    driver.now += 60_000 * (original == "is silent")
-    driver.turn()
+    driver.wait(driver.now + 60_000 * (original == "is silent"))
     timelines._note_sight(raft_of(driver), peer.BLANK_REPORT.model_copy(update={"member": N3}), urls)
     assert len(timelines.memory.sightings.seen) == (original != "answers")
+    for _ in range(3):  # what arrives right after a pause is dropped
+        driver.wait(driver.now + PING_INTERVAL_MS)
+        tell(driver)
+    timelines._note_sight(raft_of(driver), peer.BLANK_REPORT.model_copy(update={"member": N3}), urls)
+    assert len(timelines.memory.sightings.seen) == (original == "was forced out"), "a restart makes no drill a loss"
 
 
 @pytest.mark.parametrize(("run", "has_leader", "is_shown"), [(7, True, False), (7, False, True), (0, False, False)])
