@@ -356,7 +356,7 @@ def test_forced_timeline_is_given_up_with_the_machines_that_it_has_got(running: 
 
 @pytest.mark.long
 def test_members_stay_if_the_timeline_that_they_leave_for_is_gone(running: Running) -> None:
-    alone, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=1000")
+    alone, *majority = running(3, "--heartbeat-interval=100", "--election-timeout=2500")
     for member in majority:
         member.kill()
     recover(alone)
