@@ -30,7 +30,7 @@ from protocol.versions import RELEASE
 from tools.compile.import_compiled import INTERPRETED_VARIABLE, PACKAGES, ROOT, place
 
 CLIENT_EXTRAS: Final = ("grpc", "cli", "settings")
-DATA_FILES: Final = ("*.json", "*.service", "*.so", "py.typed", "scrub_options/*", "static/**/*")
+DATA_FILES: Final = ("*.json", "*.service", "*.so", "py.typed", "options/*/*", "static/**/*")
 
 Stages = tuple[Callable[[Path], None], ...]
 """Functions that write the files of a package to a directory."""

@@ -86,7 +86,7 @@ _READAHEAD_BYTES: Final = 256 << 10
 """With one read of the disk for each value, a busy member hashed 400 of them a second."""
 _SYNC_EVERY_BYTES: Final = 1 << 20
 _FOLIO_BYTES_MAX: Final = 2 << 20
-_SCRUB_OPTIONS: Final = Path(checkpoint.__file__).with_name("scrub_options")
+_OPTIONS: Final = Path(checkpoint.__file__).with_name("options")
 """Not by this module's file: a compiled one is in another folder."""
 _FLUSH_POLL_S: Final = 0.002
 _DELETIONS_IN_A_ROW: Final = 4096
@@ -101,9 +101,17 @@ def _file_bytes(config: StorageConfig) -> int:
     return min(_FILE_BYTES, config.memtable_bytes // 2)
 
 
-def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
+def _load_options(name: str, cache: Cache) -> tuple[Options, dict[str, Options]]:
+    """Return the options in a file of the package, for the store and for each column family."""
+    try:
+        return Options.load_latest(str(_OPTIONS / name), cache=cache)
+    except Exception as error:  # it says nothing about the store
+        raise DiskFailed(f"{_OPTIONS / name}: cannot be read: {error}; install actd again") from error
+
+
+def rocks_options(config: StorageConfig, cache: Cache) -> Options:
     """Return the options of a store, chosen for little memory first, then for point reads and short scans."""
-    options = Options(raw_mode=True)
+    options = _load_options("store", cache)[1]["default"]
     options.create_if_missing(True)
     options.set_write_buffer_size(config.memtable_bytes)
     options.set_max_write_buffer_number(_WRITE_BUFFERS_MAX)
@@ -138,7 +146,7 @@ def rocks_options(config: StorageConfig, cache: Cache | None = None) -> Options:
     options.set_bottommost_compression_options(_DEFAULT_WINDOW_BITS, _ZSTD_LEVEL, 0, _DICTIONARY_BYTES, True)
     options.add_compact_on_deletion_collector_factory(2 * _DELETIONS_IN_A_ROW, _DELETIONS_IN_A_ROW, 0.0)
     table = BlockBasedOptions()
-    table.set_block_cache(cache or Cache(config.block_cache_bytes))
+    table.set_block_cache(cache)
     table.set_block_size(_BLOCK_BYTES)
     table.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)
     # Index and filter are in the cache, so they are split into small blocks. Whole ones are larger than a shard of
@@ -240,10 +248,7 @@ class RocksEngine:
 
     def scan_for_damage(self) -> Iterator[tuple[bytes, bytes]]:
         """Open the files once more. A damaged filter fails a whole table, but not one that was opened at the start."""
-        try:
-            options, families = Options.load_latest(str(_SCRUB_OPTIONS), cache=self._cache)
-        except Exception as error:  # it says nothing about the store
-            raise DiskFailed(f"{_SCRUB_OPTIONS}: cannot be read: {error}; install actd again") from error
+        options, families = _load_options("scrub", self._cache)
         try:
             options.set_use_direct_reads(self._is_direct)
             db = Rdict(str(self._root / self._path), options, families, access_type=AccessType.read_only(False))

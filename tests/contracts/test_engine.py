@@ -3,8 +3,9 @@
 import gc
 import os
 import random
+import re
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -15,6 +16,7 @@ from config.cluster import StorageConfig
 from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import PROGRESS_ROWS, Engine, delete_rows
+from storage.engine.errors import classifying
 from storage.engine.rocksdb import RocksEngine
 from storage.scrub import scrub_slices
 from testing.simulator.storage.memory_engine import SimEngine
@@ -320,3 +322,22 @@ def test_cursor_needs_few_reads_of_the_disk(tmp_path: Path) -> None:
         rows, before = store.cursor(b"\xff"), reads()
         assert all(map(rows.get, keys[::2]))
         assert reads() - before < 100
+
+
+def test_row_that_changes_in_memory_is_damage_and_reaches_no_file(tmp_path: Path) -> None:
+    engine, name = RocksEngine(tmp_path, "store", StorageConfig()), os.urandom(8).hex().encode()
+    engine.write([(name, b"balance=100")])
+    in_memtable = re.compile(name + rb".{9}balance=(1)00", re.DOTALL)  # a sequence number and a length lie between
+    with Path("/proc/self/mem").open("r+b", 0) as memory:
+        for span in re.finditer(r"(?m)^(\w+)-(\w+) rw-p", Path("/proc/self/maps").read_text()):
+            begin, end = int(span[1], 16), int(span[2], 16)
+            with suppress(OSError):  # it was unmapped meanwhile
+                for found in in_memtable.finditer(os.pread(memory.fileno(), end - begin, begin)):
+                    os.pwrite(memory.fileno(), b"9", begin + found.start(1))
+    with pytest.raises(StoreDamaged, match="memtable"), classifying(engine):
+        engine.get(name)
+    engine.write([(name, b"balance=800")])
+    with pytest.raises(StoreDamaged, match="memtable"):
+        engine.flush()
+    with suppress(StoreDamaged):
+        engine.close()
