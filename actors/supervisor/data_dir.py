@@ -347,6 +347,9 @@ class DataDirectory:
         self._is_version_checked = False
         """The last start was of a release with the same oldest cluster version. Each start writes the file anew."""
         self._incarnation = 0
+        self.is_unwritten = False
+        """The disk has refused something that it should remember, so `rewrite` is to be repeated."""
+        self._write_error = ""
         self._member_path = MemberPath.NOTHING
         self._lock: int | None = None
         self._log_lock = ExitStack()
@@ -746,23 +749,33 @@ class DataDirectory:
     def remember(self, memory: Memory) -> None:
         """Store `memory`. If the disk is full, the actors of this start still get it."""
         before, self.memory = self.memory, memory
-        with suppress(StartRefused):
-            self.check_locked()
-            if memory.timeline != before.timeline:
-                write_timeline(self.path, memory.timeline)
-            if memory[1:] != before[1:]:
-                self._write()
+        if memory != before:
+            self.rewrite()
 
     def remember_sightings(self, sightings: Sightings) -> None:
         """Store only these, which needs no identity."""
-        with suppress(StartRefused, DiskFailed):
+        try:
             self.check_locked()
             write_sightings(PosixDisk(self.path), sightings)
+        except (StartRefused, DiskFailed) as error:
+            self._note_unwritten(error)
 
     def rewrite(self) -> None:
-        """Store the identity again, unless the disk is full. That also ends any damage of the file."""
-        with suppress(StartRefused):
+        """Store the identity and the memory again, which also ends any damage of their files. See `is_unwritten`."""
+        self.is_unwritten = False
+        try:
+            self.check_locked()
+            if read_timeline(self.path) != self.memory.timeline:
+                write_timeline(self.path, self.memory.timeline)
             self._write()
+        except StartRefused as error:
+            self._note_unwritten(error)
+
+    def _note_unwritten(self, error: Exception) -> None:
+        if str(error) != self._write_error:
+            remedy = "make room; until then a restart forgets what this member has learned about other histories"
+            structlog.get_logger().warning("identity_not_written", reason=str(error), remedy=remedy)
+        self.is_unwritten, self._write_error = True, str(error)
 
     def remember_loss(self, loss: Damaged | None) -> None:
         """Store what other members have shown this directory to lack, if anything. Raises as `write_timeline`."""

@@ -83,6 +83,7 @@ from storage.engine.disk import PosixDisk
 from storage.volumes import Volumes, volume_bytes
 
 WATCH_INTERVAL_S: Final = 0.5
+REWRITE_RETRY_S: Final = 1.0
 FEEDER_INTERVAL_S: Final = 1.0
 """Between two starts of the feeder, and two looks for its settings."""
 
@@ -520,7 +521,8 @@ class Supervisor:
             self._start_group()
         if self._restart_gateway_at is not None and now >= self._restart_gateway_at and not self._is_ending:
             self._start_gateway()
-        if 0 < self._config.storage.scrub_interval_ms / 1000 < now - self._rewritten_at:
+        rewrite_s = REWRITE_RETRY_S if self._directory.is_unwritten else self._config.storage.scrub_interval_ms / 1000
+        if 0 < rewrite_s < now - self._rewritten_at:
             self._rewritten_at = now
             self._directory.rewrite()
         if now >= self._start_feeder_at and self._children.find(FEEDER) is None:

@@ -428,6 +428,24 @@ def test_log_shows_whether_data_without_an_identity_predates_timelines(
         assert predates_timelines(damaged) == predates
 
 
+@pytest.mark.parametrize("refused", ["identity.json", "sightings.json", "timeline"])
+def test_what_the_disk_has_refused_is_written_when_it_takes_it_again(tmp_path: Path, refused: str) -> None:
+    known = Sightings((Sighting(TimelineId(5), "http://n2:1", Run(7, 20)),), shown=(Run(9, 30),))
+    start_once(tmp_path)
+    with closing(directory(tmp_path)) as one:
+        one.open()
+        (tmp_path / refused).unlink(missing_ok=True)
+        (tmp_path / refused / "in the way").mkdir(parents=True)
+        one.remember(memory := one.memory._replace(timeline=TimelineId(6), sightings=known))
+        assert one.is_unwritten
+        shutil.rmtree(tmp_path / refused)
+        one.rewrite()
+        assert not one.is_unwritten
+    with closing(directory(tmp_path)) as again:
+        again.open()
+        assert again.memory == memory
+
+
 @pytest.mark.parametrize("is_overlaid", [False, True])
 def test_older_copy_over_a_directory_keeps_what_it_has_seen_and_ends_nothing(
     tmp_path: Path, *, is_overlaid: bool
