@@ -23,7 +23,7 @@ from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_sil
 from actors.raft.probes import PeerProbes
 from actors.raft.repairs import find_member
 from actors.raft.rival import Rival, counted, shared_until, view_of
-from actors.raft.vanished import Vanished, listed_urls, places_of
+from actors.raft.vanished import RIVAL_ELECTION_TIMEOUTS, Vanished, listed_urls, places_of
 from actors.raft.verdict import Evidence, Verdict, decide
 from actors.raft.writes import WriteCount, open_revisions
 from actors.runtime.actor import Source
@@ -69,8 +69,6 @@ from raft.recovery import is_quorum, moved_urls
 
 QUORUM_ELECTION_TIMEOUTS: Final = 3
 """For so long after its last leader, or its start, a member counts as one of a working quorum."""
-RIVAL_ELECTION_TIMEOUTS: Final = 10
-"""A rival that is silent for so long is no longer shown. And so long a member with own writes looks for the others."""
 CALL_ELECTION_TIMEOUTS: Final = 6
 """Within so many, members that have lost their leader elect one, and that calls a silent member."""
 SKIPPED_TERMS_BITS: Final = 12

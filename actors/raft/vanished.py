@@ -19,8 +19,8 @@ from protocol.urls import connect_urls
 from raft.configuration import Configuration
 from raft.core import Raft
 
-HEARD_ELECTION_TIMEOUTS: Final = 10
-"""For so long a history counts as heard."""
+RIVAL_ELECTION_TIMEOUTS: Final = 10
+"""For so long another history counts as heard. And so long a member with own writes looks for the others."""
 UNNAMED_STEP_MS: Final = 10_000
 """The unit of the extent of a history that names no run: the time for which it has been heard."""
 
@@ -163,4 +163,4 @@ def _key(timeline: TimelineId, run: Run) -> int:
 
 
 def _heard_until(core: Raft) -> int:
-    return core.now + HEARD_ELECTION_TIMEOUTS * core.config.election_timeout_ms
+    return core.now + RIVAL_ELECTION_TIMEOUTS * core.config.election_timeout_ms
