@@ -339,6 +339,11 @@ class StoreDamaged(Corruption):
 class RowsChanged(StoreDamaged):
     """The rows of a store do not add up to its checksum. Unlike with a damaged block, any read of it can be wrong."""
 
+    def __init__(self, reason: str, checksum_error: int = 0) -> None:
+        """`checksum_error` is by how much, if that is known. The same change gives the same one in any store."""
+        super().__init__(reason)
+        self.checksum_error = checksum_error
+
 
 class DiskFailed(NodeError):
     """A write or sync failed: halt. It is never retried, because the page cache can then differ from the disk."""

@@ -67,7 +67,8 @@ def _read(open_engine: Callable[[str], Engine], path: str, missed: int | None) -
         if missing and state.is_checksum_whole:
             if missing != missed:
                 return Recount(0, missing)
-            raise RowsChanged(f"the store's checksum at entry {state.applied} shows that a row has changed or is lost")
+            reason = f"the store's checksum at entry {state.applied} shows that a row has changed or is lost"
+            raise RowsChanged(reason, missing)
         store = MvccStore(engine, ClusterId(0), NO_MEMBER)
     return Recount(store.size_in_use - size, None if state.is_checksum_whole or store.version < V0_4 else missing)
 

@@ -687,8 +687,8 @@ def _damage(reading: Reading) -> Iterator[Finding]:
         evidence = "The logs are whole, but no voter has a whole store to copy. "
         evidence += " ".join(f"{each.name}: {damage.reason.rstrip('.')}." for each, damage in damaged.values())
         remedy = (
-            "A store that only a hash check has outvoted can be the right one, if the others fail their checksums: "
-            "stop its member, remove store/DIFFERS, and start it. "
+            "A store that only a hash check has outvoted can be the right one, if the others fail their checksums. "
+            "If it does not serve again after `store_rechecked`: stop its member, remove store/DIFFERS, and start it. "
             "If all name the same entry, the fault is in that, and the stores are whole. Otherwise "
             "keep the data directories: members that `actd recover` has removed can have an older whole store, also in "
             "a folder damaged.N. Or restore the backup (docs/backup.md):"

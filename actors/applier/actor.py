@@ -21,12 +21,14 @@ from zlib import crc32
 from actors.applier.damage import DIFFERS_FILE, UNREADABLE_FILE, OwnDamage
 from actors.applier.events import EventPublisher, EventRequest
 from actors.applier.inbox import Inbox
-from actors.applier.lessor import LeaseRequests, Lessor
+from actors.applier.lessor import LeaseRequests
 from actors.applier.maintenance import Checkpoints, Defragmentation, HashChecks
 from actors.applier.marks import Marks
+from actors.applier.metrics import measure_store
 from actors.applier.opener import StoreOpener, check_timeline
 from actors.applier.predecessor import Predecessor
 from actors.applier.reads import ReadQueue, answered
+from actors.applier.recheck import Recheck
 from actors.applier.reports import AppliedReports, auth_update, last_deletion
 from actors.applier.scrub import Scrub
 from actors.applier.throttle import Throttle
@@ -39,7 +41,6 @@ from actors.runtime.scheduler import Scheduler, Share, Task, Timer
 from config.cluster import ClusterConfig
 from protocol.commands import decode_batch
 from protocol.damage import Damage
-from protocol.documents.status import DoubtfulTimes
 from protocol.entries import Entry, without_time
 from protocol.errors import Corruption, DiskFailed, ErrorCode, InvariantViolation, RowsChanged, StoreDamaged
 from protocol.message import LocalMessage, Message
@@ -73,6 +74,7 @@ from protocol.messages.raft_applier import (
     InstallSnapshot,
     OpenStore,
     OwnLeadershipChanged,
+    RecheckStore,
     ScrubStore,
     ServeLeaseRequests,
     ServeReads,
@@ -91,12 +93,11 @@ from protocol.node import NodeIdentity
 from protocol.protobuf.rpc_pb2 import CORRUPT, NOSPACE
 from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
-from storage.alarms import alarm_name
 from storage.engine.disk import Disk
-from storage.engine.engine import APPLY, SLICE_ROWS, SLICE_S, Engine, ProgressCallback, no_report
+from storage.engine.engine import SLICE_ROWS, SLICE_S, Engine, ProgressCallback, no_report
 from storage.engine.errors import decoding
-from storage.mvcc.stamps import OPEN, is_of_other_history, last_doubt
-from storage.mvcc.status import BASE_BYTES, StatusFields
+from storage.mvcc.stamps import is_of_other_history
+from storage.mvcc.status import StatusFields
 from storage.mvcc.store import MvccStore
 from storage.scrub import Recount
 from storage.snapshot_dirs import STORE_DIR, stage_path
@@ -107,65 +108,10 @@ from storage.volumes import UNLIMITED_BYTES
 SLICES_PER_FLUSH: Final = 5000
 """A start after a crash repeats this much work: a few seconds. Compactions and costly entries may fill no memtable."""
 
-SLOW_APPLY_S: Final = 0.1
-"""etcd's default of --warning-apply-duration."""
-_ALARM: Final = "etcd_debugging_server_alarms{"
-
 BACKGROUND_KINDS: Final = (StoreFlushed, CheckpointAttempted, WorkFlushed, TableDefragmented, StoreJobFailed)
 """Results of background jobs; other messages may wait for them."""
 DROPPED_WITHOUT_STORE: Final = (FlushStore, OwnLeadershipChanged, ScrubStore, ServeLeaseRequests, WritesHeld)
 """Raft sends these until it has heard of the damage."""
-
-
-def measure_store(
-    store: MvccStore, lessor: Lessor, reads: ReadQueue, defragmentation: Defragmentation, metrics: ActorMetrics
-) -> None:
-    counters, gauges = metrics.counters, metrics.gauges
-    for name in ("put", "delete", "txn"):
-        counters[f"etcd_mvcc_{name}_total"] = store.counters[name]
-    counters["etcd_mvcc_delete_total"] += store.leases.counters["deletes"]
-    counters["etcd_debugging_mvcc_db_compaction_keys_total"] = store.counters["compacted_revisions"]
-    counters.update(store.v2.counters)
-    metrics.status.doubt = None
-    if store.doubts and (doubt := last_doubt(store.engine)) is not None:
-        until = 0 if doubt.until_ms == OPEN else doubt.until_ms // 1000
-        metrics.status.doubt = DoubtfulTimes(first=doubt.first, last=min(doubt.last, store.revision), until_time=until)
-    leases = store.leases
-    for name, counter in (
-        ("lease_granted", "granted"),
-        ("lease_revoked", "revoked"),
-        ("server_lease_expired", "expired"),
-    ):
-        counters[f"etcd_debugging_{name}_total"] = leases.counters[counter]
-    counters["etcd_debugging_lease_renewed_total"] = lessor.renewed
-    for ttl_s in leases.take_ttls():
-        metrics.observe("etcd_debugging_lease_ttl_total", ttl_s)
-    _measure_work(store, metrics)
-    gauges["etcd_server_proposals_applied_total"] = store.applied
-    gauges["etcd_debugging_mvcc_current_revision"] = store.revision
-    gauges["etcd_debugging_mvcc_compact_revision"] = store.compacted
-    gauges["etcd_debugging_mvcc_keys_total"] = store.keys.total
-    gauges["etcd_debugging_mvcc_total_put_size_in_bytes"] = store.put_bytes
-    gauges["etcd_debugging_auth_revision"] = store.auth.revision
-    gauges["etcd_mvcc_db_total_size_in_bytes"] = BASE_BYTES + store.size
-    gauges["etcd_mvcc_db_total_size_in_use_in_bytes"] = BASE_BYTES + store.size_in_use
-    gauges["etcd_mvcc_db_open_read_transactions"] = reads.in_progress
-    gauges["etcd_disk_defrag_inflight"] = int(defragmentation.is_running)
-
-
-def _measure_work(store: MvccStore, metrics: ActorMetrics) -> None:
-    """Update the histograms of durations, and the alarms."""
-    for name, seconds, times in store.engine.timings.take():
-        metrics.observe(name, seconds, times)
-        if name == APPLY and seconds > SLOW_APPLY_S:
-            metrics.count("etcd_server_slow_apply_total", times)
-    gauges = metrics.gauges
-    # A disarmed alarm stays on the page with the value 0, so that a graph shows its end.
-    for key in gauges:
-        if key.startswith(_ALARM):
-            gauges[key] = 0
-    for kind, member in store.alarms.raised:
-        gauges[f'{_ALARM}server_id="{member:x}",alarm_type="{alarm_name(kind)}"}}'] = 1
 
 
 class ApplierActor:
@@ -222,6 +168,7 @@ class ApplierActor:
         self._predecessor = Predecessor(disk, self._open_checkpoint, unix_ms, self._errors)
         self._predecessor.is_scrubbed = lambda: not interval_ms or bool(self._scrub.finished_unix_ms)
         self._hash_checks.on_inconsistent = self._predecessor.note_inconsistent
+        self._recheck = Recheck(scheduler, disk, self._open_checkpoint)
         self._inbox = Inbox()
         self._unserved: deque[tuple[ServeReads, Millis]] = deque()
         """Batches of reads, each with the time since which the store has been ready for it."""
@@ -276,6 +223,7 @@ class ApplierActor:
         handlers.add(ResumeCall, self._on_resume_call)
         handlers.add(DropCalls, self._on_drop_calls)
         handlers.add(ScrubStore, lambda _message: self._scrub.hurry(self._scheduler.now))
+        handlers.add(RecheckStore, self._on_recheck_store)
         handlers.add(DirectoryBound, self._predecessor.on_bound)
         handlers.add(SnapshotReceiveFailed, lambda _message: self._predecessor.make_room(self.store))
         handlers.add(OpenStore, self._on_open_store)
@@ -488,9 +436,7 @@ class ApplierActor:
         is_witness = has_data and not is_damaged and (is_disputed or not is_unshared)
         effects, self._damage_effects = self._damage_effects, []
         effects += self._reads.end(ErrorCode.LEADER_CHANGED, self.store) + self._scrub.stop()
-        self._hash_checks.cancel()
-        self._predecessor.cancel()
-        self._opener.close()
+        self._close()
         self.store = None
         if is_damaged:
             gc.collect()  # an iterator in the traceback of an error keeps RocksDB's lock on the directory's name
@@ -570,6 +516,15 @@ class ApplierActor:
             effects += self._serve(self._unserved.popleft()[0])
         return effects + self._reads.end(ErrorCode.LEADER_CHANGED, None) + self._handle_after_entry()
 
+    def _on_recheck_store(self, message: RecheckStore) -> list[Effect]:
+        if not self._is_store_lost or self._has_job:
+            return []  # raft repeats it
+        if self._opener.engine is not None:
+            self._close()
+        self._recheck.begin()
+        self._stopped = message.is_acquitted and self._recheck.has_passed
+        return [self._recheck.acquit()] if self._stopped else []
+
     def _on_store_job_failed(self, message: StoreJobFailed) -> list[Effect]:
         if message.is_flush:
             self._checkpoints.flushing -= 1
@@ -589,8 +544,9 @@ class ApplierActor:
         if message.result == "agreed" and store.kin and not store.is_copy:
             store.verified()
         if message.result in ("doubted", "decided", "agreed"):
-            if differs := self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT)):
-                self._scrub.begin(self._scheduler.now)  # the store's own checksum can decide
+            differs = self._damage.on_compared(message, has_alarm=store.alarms.has(CORRUPT))
+            if differs or message.result == "decided":  # its own checksum knows better than a majority
+                self._scrub.begin(self._scheduler.now)
             return differs
         if message.witnesses < 2:
             self._predecessor.note_only_witness()
@@ -946,11 +902,15 @@ class ApplierActor:
             with suppress(StoreDamaged):
                 self.store.save_counts()
             self.store = None
-        self._hash_checks.cancel()
-        self._predecessor.cancel()
-        self._opener.close()
+        self._close()
         self._stopped = True
         return [*effects, Halt("stopped")]
+
+    def _close(self) -> None:
+        self._hash_checks.cancel()
+        self._predecessor.cancel()
+        self._recheck.cancel()
+        self._opener.close()
 
     def _require_store(self) -> MvccStore:
         if self.store is None:

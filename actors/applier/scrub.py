@@ -31,6 +31,13 @@ SLICE_PERIOD_MS: Final = 5
 """A slice takes a millisecond, so a scrub uses a fifth of a core and 50 MB a second at most."""
 
 
+def check_tables(open_for_reading: Callable[[str], Engine], path: str) -> Generator[None]:
+    """Read the store in `path`, in slices. Raises `DiskFailed` if its tables contradict each other."""
+    with closing(open_for_reading(path)) as engine, classifying(engine):
+        if (yield from complete_check_slices(engine)) == INCONSISTENT_STORE:
+            raise DiskFailed("the tables of the store contradict each other")
+
+
 class Scrub:
     """The schedule of scrubs, and the one in progress."""
 
@@ -138,9 +145,7 @@ class Scrub:
         """Before a recovery the tables must fit each other too, because the others give up their stores for this."""
         self.on_recount((yield from scrub_slices(self._open_checkpoint, path)))
         if self._is_awaited:
-            with closing(self._open_checkpoint(path)) as engine, classifying(engine):
-                if (yield from complete_check_slices(engine)) == INCONSISTENT_STORE:
-                    raise DiskFailed("the tables of the store contradict each other")
+            yield from check_tables(self._open_checkpoint, path)
 
     def _on_checkpoint(self, name: str, has_failed: bool) -> list[Effect]:
         if name == self._name and not has_failed:

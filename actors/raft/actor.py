@@ -212,6 +212,7 @@ class RaftActor(ActorEffects):
         self.removal = OwnRemoval(self, self.timelines.on_replaced, lambda member: self.is_connected(member))
         self.repairs = Repairs(self, self.timelines.is_contested)
         self.store_repair = StoreRepair(self, self.repairs)
+        self.probes.checksum_error = lambda: self.store_repair.checksum_error
         self.snapshots = SnapshotScheduler(self, self.addresses, self.store_repair)
         self.fence: Fence | None = None
         self.health = NodeHealth(self, self.store_repair)
@@ -256,6 +257,7 @@ class RaftActor(ActorEffects):
         handlers.add(raft_wal.EntriesPersisted, self._on_persisted)
         handlers.add(raft_applier.EntriesApplied, self._on_applied)
         handlers.add(raft_applier.EntriesDelayed, self._on_delayed)
+        handlers.add(raft_applier.StoreRechecked, self.store_repair.on_rechecked)
         handlers.add(raft_applier.StoreDamageFound, self._on_store_damage_found)
         handlers.add(raft_applier.CopyCompared, self._on_copy_compared)
         handlers.add(raft_applier.LeaseRequestsServed, self._on_lease_requests_served)
@@ -332,6 +334,8 @@ class RaftActor(ActorEffects):
 
     def _after_pings(self, core: Raft, now: Millis) -> None:
         self._lost_disks.wake(core, now)
+        if not self.snapshots.installing:
+            self.store_repair.recheck(core, self.probes.checksum_errors(now))
         # No next write notes the commit of an idle cluster. After a power cut, a rollback of the others would hide.
         core.pending_writes.needs_commit |= core.pending_writes.saved.commit < core.commit
 

@@ -45,6 +45,7 @@ class _Link:
     def __init__(self, now: Millis) -> None:
         self.heard_at = self.replied_at = now
         self.is_damaged = self.has_replied = False
+        self.checksum_error = 0
         self.shares_leader_until = -1
         self.full_until = 0
         self.fitness = peer.Fitness()
@@ -80,6 +81,7 @@ class PeerProbes:
         self.on_reply: Callable[[Raft, MemberId, peer.DurablePingReply], None] = lambda _core, _member, _reply: None
         self.sightings: Callable[[Raft], tuple[tuple[Sighting, ...], tuple[Run, ...]]] = lambda _core: ((), ())
         """As `Vanished.told`; `on_reply` gets those of the others."""
+        self.checksum_error: Callable[[], int] = lambda: 0
         self.claims = Claims(actor)
         self._links: dict[MemberId, _Link] = {}
         self._told: set[MemberId] = set()
@@ -193,6 +195,11 @@ class PeerProbes:
         link = self._links.get(member)
         return self._is_damaged() if member == self._actor.identity.member else link is not None and link.is_damaged
 
+    def checksum_errors(self, now: Millis) -> dict[MemberId, int]:
+        """Return those of the other members that have just said that their stores are damaged."""
+        links = self._links.items()
+        return {member: link.checksum_error for member, link in links if link.is_damaged and not link.is_silent(now)}
+
     def on_volume_full(self, member: MemberId, now: Millis) -> None:
         if member in self._links:
             self._links[member].full_until = now + SAMPLES * PING_INTERVAL_MS
@@ -244,8 +251,10 @@ class PeerProbes:
         core.has_time_jumped &= core.version >= V0_4 and not is_up_to_another
         if core.has_time_jumped or (core.owes_time and reading and reading[1] and core.version >= V0_4):
             core.propose_here(EMPTY_BATCH, now)
-        ping = (peer.DamagedPing if self._is_damaged() and core.version >= V0_4 else peer.Ping)(sent_at=now)
-        if core.version >= V0_4 and _is_led(core) and not self._is_damaged():
+        ping = peer.Ping(sent_at=now)
+        if core.version >= V0_4 and self._is_damaged():
+            ping = peer.DamagedPing(sent_at=now, checksum_error=self.checksum_error())
+        elif core.version >= V0_4 and _is_led(core):
             ping = peer.LedPing(sent_at=now, term=core.term)
         others = sorted(core.configuration.members.keys() - {core.member}) if core.can_send(ping) else []
         self._links = {member: self._links.get(member) or _Link(now) for member in others}
@@ -266,6 +275,7 @@ class PeerProbes:
                 self._twin.on_reply(core, sender, message, now)
             if isinstance(message, peer.Ping):
                 link.is_damaged = isinstance(message, peer.DamagedPing)
+                link.checksum_error = message.checksum_error if isinstance(message, peer.DamagedPing) else 0
         if isinstance(message, peer.Ping):
             reply = self._reply(core, sender, message, now)
             self._actor.send_peer(sender, reply)

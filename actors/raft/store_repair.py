@@ -14,12 +14,13 @@ from actors.raft.effects import ActorEffects
 from actors.raft.repairs import Repairs
 from actors.runtime.effects import Halt, Log, Send
 from actors.store_verdict import StoreEvidence, StoreFault, StoreVerdict, judge_store
-from protocol.damage import StoreDamage
+from protocol.damage import Damage, StoreDamage
 from protocol.documents.status import DamagedStore
 from protocol.messages.lifecycle import StopActor
-from protocol.messages.raft_applier import SnapshotInstalled, SnapshotReceiveFailed
-from protocol.types import NO_MEMBER, Millis, Term
+from protocol.messages.raft_applier import RecheckStore, SnapshotInstalled, SnapshotReceiveFailed, StoreRechecked
+from protocol.types import NO_MEMBER, MemberId, Millis, Term
 from raft.core import Raft
+from raft.recovery import is_quorum
 
 PAUSE_ELECTION_TIMEOUTS: Final = 30
 """How long a store in use waits for the next offer, at first. It doubles, because a large one takes long to offer."""
@@ -34,6 +35,7 @@ class StoreRepair:
 
     def __init__(self, actor: ActorEffects, repairs: Repairs) -> None:
         self.damage: StoreDamage | None = None
+        self.checksum_error = 0
         self._actor = actor
         self._repairs = repairs
         self._paused_for = NO_MEMBER
@@ -93,6 +95,18 @@ class StoreRepair:
             self._transfers, self._transfer_at = self._transfers + 1, Millis(core.now + wait_ms)
             self._actor.log("damaged_leader_transfers", {"target": f"{core.transfer.target:x}"})
 
+    def recheck(self, core: Raft, checksum_errors: dict[MemberId, int]) -> None:
+        """Have a store that differs read if no copy can come. `checksum_errors` has the other damaged members."""
+        is_given_up = self.damage is not None and self.damage.cause is Damage.DIFFERS and core.wants_store
+        if is_given_up and {core.member, *checksum_errors}.issuperset(core.configuration.all_voters()):
+            errors = checksum_errors.items()
+            alike = [[member for member, each in errors if each == error] for _, error in errors if error]
+            is_acquitted = any(is_quorum(core.configuration, members) for members in alike)
+            self._actor.emit(Send("applier", RecheckStore(is_acquitted=is_acquitted)))
+
+    def on_rechecked(self, message: StoreRechecked, _core: Raft, _now: Millis) -> None:
+        self.checksum_error = message.checksum_error
+
     def pause(self, core: Raft) -> None:
         """Apply no more entries, so that the leader's next snapshot is new enough."""
         if self.damage is not None and self.damage.is_usable:
@@ -114,7 +128,7 @@ class StoreRepair:
         core.lacks_store = core.wants_store = False
         core.is_unverified = message.is_copy
         self.damage, self._paused_for, self._pauses, self._transfers = None, NO_MEMBER, 0, 0
-        self._copy_failure, self._postponed_until, self._failures = "", Millis(0), 0
+        self._copy_failure, self._postponed_until, self._failures, self.checksum_error = "", Millis(0), 0, 0
         if message.repair is not None:
             self._repairs.on_store_replaced(message.repair)
 

@@ -276,6 +276,9 @@ class Ping(Message):
 class DamagedPing(Ping):
     """The `Ping` of a member whose store is damaged, so that no copy waits for its hash."""
 
+    checksum_error: Count = 0
+    """As in `StoreRechecked`; 0 if none is known."""
+
 
 class LedPing(Ping):
     """The `Ping` of a member that leads this term, or that its leader hears."""

@@ -184,6 +184,18 @@ class ScrubStore(LocalMessage):
     """Read the whole store now. Answered by `StoreDamageFound`, or else by `StoreScrubbed`."""
 
 
+class RecheckStore(LocalMessage):
+    """No voter has a whole store, so read the one that differs, once. Use it again if it passes and `is_acquitted`."""
+
+    is_acquitted: bool
+
+
+class StoreRechecked(LocalMessage):
+    """Its rows differ from its checksum by so much."""
+
+    checksum_error: int
+
+
 class StoreScrubbed(LocalMessage):
     """The scrub has found no damage. If it `has_failed`, it could not read all."""
 

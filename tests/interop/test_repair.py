@@ -413,29 +413,47 @@ def test_only_member_stops_at_a_changed_row_and_its_store_can_be_saved(tmp_path:
         subprocess.run([*save, "--unchecked"], capture_output=True, check=True)
 
 
+def outvote_with_changed_rows(members: list[Member], *, also: bytes) -> None:
+    """Change the same row in all stores but the first. In the last one, `also` is changed too."""
+    right, *wrong = members
+    with Client(f"http://{right.endpoint}") as client:
+        client.put("account", "balance=100")
+    write(right, KEYS)
+    for member in members:
+        member.stop()
+    for member in wrong:
+        with closing(RocksEngine(member.data, "store", StorageConfig())) as engine:
+            engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(b"A", b"z")])
+            engine.write([(also, b"")] if also and member is wrong[-1] else [])
+    start(*wrong)
+    right.start()
+    right.await_line("store_rechecked")
+
+
+def balance_after_repair(member: Member) -> bytes:
+    member.await_line("repair_finished")
+    with Client(f"http://{member.endpoint}") as client:
+        return client.get("account").value
+
+
 @pytest.mark.long
-def test_store_that_two_changed_ones_have_outvoted_serves_again_by_hand(tmp_path: Path) -> None:
+def test_store_that_two_equally_changed_ones_have_outvoted_serves_again(tmp_path: Path) -> None:
     with cluster(tmp_path, "--snapshot-catchup-entries=1000") as members:
+        outvote_with_changed_rows(members, also=b"")
+        assert [balance_after_repair(member) for member in members[1:]] == [b"balance=100"] * 2
+
+
+@pytest.mark.long
+def test_store_that_two_unequally_changed_ones_have_outvoted_serves_again_by_hand(tmp_path: Path) -> None:
+    with cluster(tmp_path, "--snapshot-catchup-entries=1000") as members:
+        outvote_with_changed_rows(members, also=b"~ a row of no table")
         right, *wrong = members
-        with Client(f"http://{right.endpoint}") as client:
-            client.put("account", "balance=100")
-        write(right, KEYS)
-        for member in members:
-            member.stop()
         for member in wrong:
-            with closing(RocksEngine(member.data, "store", StorageConfig())) as engine:
-                engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(b"A", b"z")])
-        start(*wrong)
-        right.start()
-        for member in wrong:
-            member.await_line("shows that a row has changed")
+            member.await_line("store_rechecked")
         right.stop()
         (right.data / "store" / "DIFFERS").unlink()
         start(right)
-        for member in wrong:
-            member.await_line("repair_finished")
-            with Client(f"http://{member.endpoint}") as client:
-                assert client.get("account").value == b"balance=100"
+        assert [balance_after_repair(member) for member in wrong] == [b"balance=100"] * 2
 
 
 @pytest.mark.long

@@ -49,6 +49,7 @@ from protocol.messages.raft_applier import (
     FlushStore,
     InstallSnapshot,
     OpenStore,
+    RecheckStore,
     ScrubStore,
     ServeReads,
     SnapshotBuilt,
@@ -56,6 +57,7 @@ from protocol.messages.raft_applier import (
     StoreDamageFound,
     StoreFlushed,
     StoreOpened,
+    StoreRechecked,
     StoreScrubbed,
 )
 from protocol.node import NodeIdentity
@@ -80,6 +82,7 @@ from storage.engine.checkpoint import manifest_of
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import APPLY, COMMIT, RANGE, RANGE_REFUSED, SLICE_ROWS
 from storage.engine.rocksdb import RocksEngine
+from storage.mvcc.checksum import rows_checksum
 from storage.mvcc.records import (
     AUTH_KEY,
     COUNTS_KEY,
@@ -757,6 +760,24 @@ def test_store_that_differs_stays_closed_after_a_restart_and_one_that_is_too_old
     (node.root / "store" / "DIFFERS").unlink()
     assert sent(node.restart(), StoreOpened)[0].damage is None
     assert sent(node.restart(LogMark(Index(2), Term(2), b"", "")), StoreOpened)[0].damage.cause == "store"
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_outvoted_store_is_used_again_only_if_it_is_acquitted_and_its_checksum_fits(
+    node: Node, *, is_changed: bool
+) -> None:
+    node.index += 1
+    node.apply(Entry(Term(2), Index(node.index), EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode()))
+    node.actor.store.complete_checksum(rows_checksum(node.actor.store.engine) - node.actor.store.state().checksum)
+    node.apply(node.puts(b"b"))
+    node.actor.store.engine.write([(b"~ a row of no table", b"")] * is_changed)
+    assert node.turn(RecheckStore(is_acquitted=True)) == [], "the store is in use"
+    node.turn(StoreCompared(number=Index(1), result="differs"))
+    effects = node.turn(RecheckStore(is_acquitted=False)) + node.work()
+    assert len(sent(effects, StoreRechecked)) == is_changed
+    assert node.turn(RecheckStore(is_acquitted=False)) == []
+    assert [type(each) for each in node.turn(RecheckStore(is_acquitted=True))] == [Halt] * (not is_changed)
+    assert (node.root / "store" / "DIFFERS").exists() == is_changed
 
 
 @pytest.mark.slow

@@ -12,16 +12,17 @@ from forged_packets import NAMES, STRANGER, forged
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS
+from actors.raft.probes import PING_INTERVAL_MS
 from actors.runtime.effects import SendPeer, SpawnHelper, UpdatePeers
 from protocol import codec
 from protocol.commands import CommandKind, Origin, ReadKind, encode_batch
-from protocol.damage import Damage
+from protocol.damage import Damage, StoreDamage
 from protocol.entries import LOG_START, Entry, EntryKind, LogPosition
 from protocol.errors import PeerFault
 from protocol.message import REGISTRY, Message
 from protocol.messages import gateway_raft, peer
 from protocol.messages.membership import ChangeKind, MemberChange
-from protocol.messages.raft_applier import EntriesDelayed
+from protocol.messages.raft_applier import EntriesDelayed, RecheckStore, StoreDamageFound
 from protocol.packer import pack
 from protocol.types import NO_MEMBER, NO_STORE, Incarnation, Index, MemberId, Millis, StoreId, Term
 from raft import invariants
@@ -468,6 +469,22 @@ def test_damaged_member_that_asks_for_no_copy_does_not_count_as_whole(damaged: M
     driver.turn(peer.DamagedPing(sent_at=driver.now), sender=damaged)
     assert raft_of(driver).transfer.start_to_whole()
     assert raft_of(driver).transfer.target == whole
+
+
+@pytest.mark.parametrize(
+    ("errors", "asked"), [((7, 7), [True]), ((7, 8), [False]), ((7, 0), [False]), ((0, 0), [False]), ((7,), [])]
+)
+def test_outvoted_store_is_acquitted_only_if_most_voters_have_the_same_checksum_error(
+    errors: tuple[int, ...], asked: list[bool]
+) -> None:
+    driver = as_leader()
+    driver.actor.probes.start(lambda: 1 << 40)
+    driver.turn(StoreDamageFound(damage=StoreDamage(Damage.DIFFERS, "", is_usable=False, may_repair=True)))
+    for member, error in zip((N2, N3), errors, strict=False):
+        driver.turn(peer.DamagedPing(sent_at=driver.now, checksum_error=error), sender=member)
+    driver.now += PING_INTERVAL_MS
+    driver.turn()
+    assert [each.is_acquitted for each in driver.sent(RecheckStore, "applier")] == asked
 
 
 def test_leader_at_a_new_address_is_dialled_there_only_after_that_of_the_table() -> None:
