@@ -3,8 +3,7 @@
 Members merge their sets as in an observed-remove set (Shapiro et al. 2011): a sighting has an id that no other one has,
 and only what names that id ends it. That is a person who was shown it, or a directory that has the writes.
 
-Invariant: no address, timeline or silence ends a sighting. When in doubt or out of room, it stays. Only that of a drill
-also ends when it is heard beside its original (`actors.raft.vanished`).
+Invariant: no address, timeline, member id or silence ends a sighting. When in doubt or out of room, it stays.
 """
 
 from collections.abc import Collection, Iterable

@@ -543,10 +543,8 @@ class Timelines:
     def _note_sight(self, core: Raft, report: peer.TimelineReport, urls: tuple[str, ...]) -> None:
         """A drill runs elsewhere, and beside its original. A member that has gone away with its writes does not."""
         table, member = core.configuration, report.member
-        listed = listed_urls(urls, table, self.memory.former_urls)
-        if not listed and self._probes.shares_leader(member, core.now):
-            self.sightings.end_drill(report.timeline, urls)
-        urls = urls if member in table.removed or self._probes.is_silent(member, core.now) else listed
+        if not (member in table.removed or self._probes.is_silent(member, core.now)):
+            urls = listed_urls(urls, table, self.memory.former_urls)
         self.sightings.note(core, report.timeline, urls, report.runs[0])
         self.sightings.hear(core, report.timeline, (report.runs[0], *report.shown), goes_on=report.has_leader)
 

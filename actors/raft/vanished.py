@@ -116,12 +116,6 @@ class Vanished:
     def end(self, runs: Collection[Run]) -> None:
         self._set(self.known.without(runs))
 
-    def end_drill(self, timeline: TimelineId, urls: tuple[str, ...]) -> None:
-        """End what was noted of a copy while its original was down, unless that history was also seen elsewhere."""
-        seen = [each for each in self.known.seen if each.timeline == timeline]
-        if all(each.peer_url in urls for each in seen):
-            self.end([each.run for each in seen])
-
     def on_repair_request(self, core: Raft, request: RepairRequest) -> None:
         record = core.configuration.members.get(request.member) or core.configuration.returning.get(request.member)
         if record is not None and request.damage not in (Damage.EMPTY.value, Damage.OUTDATED.value):

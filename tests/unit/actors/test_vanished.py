@@ -176,7 +176,7 @@ def test_rival_at_another_address_counts_unless_it_runs_beside_its_original(orig
         driver.wait(driver.now + PING_INTERVAL_MS)
         tell(driver)
     timelines._note_sight(raft_of(driver), peer.BLANK_REPORT.model_copy(update={"member": N3}), urls)
-    assert len(timelines.memory.sightings.seen) == (original == "was forced out"), "a restart makes no drill a loss"
+    assert len(timelines.memory.sightings.seen) == (original != "answers"), "it can be an older copy that answers"
 
 
 @pytest.mark.parametrize(("run", "has_leader", "is_shown"), [(7, True, False), (7, False, True), (0, False, False)])
