@@ -673,9 +673,10 @@ def _dispute(reading: Reading, hashes: Sequence[DisputedHash]) -> Finding:
 
 def _undecided(reading: Reading) -> Iterator[Finding]:
     for name in [each.name for each in reading.answering if each.state.is_store_undecided]:
-        evidence = "It has differed from another one. That store or those keys are gone, and no third has decided."
-        remedy = "Compare its keys, leases and rights with a backup, and write what is right. Then, on its machine:"
-        title, steps = f"The store of {name} may be wrong", ("rm DATA_DIR/store/UNDECIDED",)
+        evidence = "It has differed from another one, and no third has decided; or its log has `memory_damaged`. "
+        evidence += "A replay has healed that, but clients can have got wrong answers before, also to their txns."
+        remedy = "Check its memory and those clients; for a difference, compare it with a backup. Then, on its machine:"
+        title, steps = f"The store of {name} may be or have been wrong", ("rm DATA_DIR/store/UNDECIDED",)
         yield Finding("store_undecided", "bad", title, evidence, remedy, steps)
 
 

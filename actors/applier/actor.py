@@ -95,7 +95,7 @@ from protocol.types import Incarnation, Index, Millis, Revision, Term
 from protocol.versions import V0_4
 from storage.engine.disk import Disk
 from storage.engine.engine import SLICE_ROWS, SLICE_S, Engine, ProgressCallback, no_report
-from storage.engine.errors import decoding
+from storage.engine.errors import decoding, is_of_memory
 from storage.mvcc.stamps import is_of_other_history
 from storage.mvcc.status import StatusFields
 from storage.mvcc.store import MvccStore
@@ -391,6 +391,7 @@ class ApplierActor:
         )
         return [
             Send("raft", opened),
+            *[Send("gateway", StoreWasWrong())] * self._damage.has_had_memory_fault,  # a halt sends nothing
             self._reports.update_gateway(store, self._scheduler.now, is_first=True),
             auth_update(store),
             Log("info", "store_opened", {**store.state()._asdict(), "rolled_back": store.rolled_back}),
@@ -482,7 +483,14 @@ class ApplierActor:
 
     # --- a damaged store -------------------------------------------------------------------------
 
+    def _on_memory_fault(self, reason: str) -> list[Effect]:
+        """No file has that row or any later one, so a replay of the log makes the store right."""
+        self._stopped = True
+        return [self._damage.note_memory_fault(reason), Halt(f"the store is opened again: {reason}", failed=True)]
+
     def _on_unreadable(self, reason: str) -> list[Effect]:
+        if is_of_memory(reason):
+            return self._on_memory_fault(reason)
         damage = self._damage.note(Damage.STORE, reason, is_usable=True)
         if damage is None:
             return self._scrub.stop()
@@ -499,6 +507,8 @@ class ApplierActor:
 
     def _lose_store(self, cause: Damage, reason: str, *, is_lasting: bool = True) -> list[Effect]:
         """Stop using the store. It may be in the middle of an entry, so nothing is read from it any more."""
+        if is_of_memory(reason):
+            return self._on_memory_fault(reason)
         store, self.store, self._is_store_lost = self.store, None, True
         damage = self._damage.note(cause, reason, is_usable=False)
         if store is None or damage is None:
@@ -910,7 +920,8 @@ class ApplierActor:
         self._hash_checks.cancel()
         self._predecessor.cancel()
         self._recheck.cancel()
-        self._opener.close()
+        if is_of_memory(reason := self._opener.close()):
+            self._emit([self._damage.note_memory_fault(reason), Send("gateway", StoreWasWrong())])
 
     def _require_store(self) -> MvccStore:
         if self.store is None:

@@ -23,7 +23,10 @@ UNREADABLE_FILE: Final = f"{STORE_DIR}/{UNREADABLE}"
 UNAGREED_FILE: Final = f"{STORE_DIR}/UNAGREED"
 """Empty while a complete check runs, and not empty while a difference is undecided."""
 UNDECIDED_FILE: Final = f"{STORE_DIR}/UNDECIDED"
-"""A difference has ended before a witness has decided it: the other store or the rows are gone. A person deletes it."""
+"""Answers can have been wrong, and nothing is left to show which. A person deletes it.
+
+It is empty if a difference has ended before a witness has decided it. After a fault of the memory it has the reason.
+"""
 
 
 class OwnDamage:
@@ -48,6 +51,15 @@ class OwnDamage:
         """Write a reason into one of those files, if the disk still takes that."""
         with suppress(DiskFailed):
             write_file(self._disk, file, reason.encode())
+
+    def note_memory_fault(self, reason: str) -> Log:
+        """Leave a finding: a lookup misses a row whose key has changed, so even a txn can have had a wrong answer."""
+        self.remember(UNDECIDED_FILE, reason)
+        return Log("critical", "memory_damaged", {"reason": reason, "remedy": "see `actdctl doctor`"})
+
+    @property
+    def has_had_memory_fault(self) -> bool:
+        return bool(read_file(self._disk, UNDECIDED_FILE))
 
     @property
     def is_unagreed(self) -> bool:

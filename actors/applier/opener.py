@@ -82,12 +82,15 @@ class StoreOpener:
         engine.on_progress = self._on_progress
         return open_store(engine, self._identity.cluster, self._identity.member)
 
-    def close(self) -> None:
-        """Close the engine, if one is open. A damaged one may be unable to flush."""
+    def close(self) -> str:
+        """Close the engine, if one is open. Return the damage for which it could not flush, if any."""
         engine, self.engine = self.engine, None
-        if engine is not None:
-            with suppress(StoreDamaged):
+        try:
+            if engine is not None:
                 engine.close()
+        except StoreDamaged as error:
+            return str(error)
+        return ""
 
 
 def check_timeline(store: MvccStore, log: OpenStore) -> None:

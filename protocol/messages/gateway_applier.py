@@ -351,7 +351,7 @@ class StoreCompared(LocalMessage):
 
 
 class StoreWasWrong(LocalMessage):
-    """From applier to gateway: the store's checksum shows that clients can have got wrong pairs from this member."""
+    """From applier to gateway: a checksum shows that clients can have got wrong pairs from this member."""
 
 
 # --- defragmentation -------------------------------------------------------------------------------

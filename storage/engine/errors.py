@@ -37,3 +37,8 @@ def decoding(engine: Engine) -> Iterator[None]:
 def is_of_disk(error: Exception) -> bool:
     """Return whether the disk has failed a read, without reading again as `Engine.classify_error` does."""
     return "IO error" in str(error)
+
+
+def is_of_memory(reason: str) -> bool:
+    """Return whether the text of an error names a row that has changed before it was written to a file."""
+    return "Corrupted memtable entry" in reason

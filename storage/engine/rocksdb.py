@@ -320,6 +320,7 @@ class RocksEngine:
             # `flush(True)` would begin another memtable.
             while self._count("num-immutable-mem-table") and has_same_memtable():
                 if self._count("background-errors") > errors:
+                    self.flush()  # which names the error
                     raise DiskFailed(f"{path}: checkpoint failed: the store cannot be flushed")
                 sleep(_FLUSH_POLL_S)
             is_flushed = not self._count("num-immutable-mem-table")

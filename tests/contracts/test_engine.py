@@ -3,7 +3,6 @@
 import gc
 import os
 import random
-import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from functools import partial
@@ -11,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from memory_faults import set_bit_after
 
 from config.cluster import StorageConfig
 from protocol.errors import DiskFailed, StoreDamaged
@@ -324,16 +324,11 @@ def test_cursor_needs_few_reads_of_the_disk(tmp_path: Path) -> None:
         assert reads() - before < 100
 
 
+@pytest.mark.slow
 def test_row_that_changes_in_memory_is_damage_and_reaches_no_file(tmp_path: Path) -> None:
     engine, name = RocksEngine(tmp_path, "store", StorageConfig()), os.urandom(8).hex().encode()
     engine.write([(name, b"balance=100")])
-    in_memtable = re.compile(name + rb".{9}balance=(1)00", re.DOTALL)  # a sequence number and a length lie between
-    with Path("/proc/self/mem").open("r+b", 0) as memory:
-        for span in re.finditer(r"(?m)^(\w+)-(\w+) rw-p", Path("/proc/self/maps").read_text()):
-            begin, end = int(span[1], 16), int(span[2], 16)
-            with suppress(OSError):  # it was unmapped meanwhile
-                for found in in_memtable.finditer(os.pread(memory.fileno(), end - begin, begin)):
-                    os.pwrite(memory.fileno(), b"9", begin + found.start(1))
+    set_bit_after(name + b".{9}balance=")  # a sequence number and a length lie between
     with pytest.raises(StoreDamaged, match="memtable"), classifying(engine):
         engine.get(name)
     engine.write([(name, b"balance=800")])

@@ -12,6 +12,7 @@ from typing import Any
 from zlib import crc32
 
 import pytest
+from memory_faults import set_bit_after
 
 from actors.applier.actor import ApplierActor
 from actors.applier.damage import UNAGREED_FILE, UNDECIDED_FILE
@@ -68,6 +69,7 @@ from protocol.protobuf.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
     DefragmentRequest,
+    DeleteRangeRequest,
     HashKVRequest,
     PutRequest,
     PutResponse,
@@ -778,6 +780,27 @@ def test_outvoted_store_is_used_again_only_if_it_is_acquitted_and_its_checksum_f
     assert node.turn(RecheckStore(is_acquitted=False)) == []
     assert [type(each) for each in node.turn(RecheckStore(is_acquitted=True))] == [Halt] * (not is_changed)
     assert (node.root / "store" / "DIFFERS").exists() == is_changed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("met_by", ["entry", "flush", "checkpoint", "stop"])
+def test_row_that_changes_in_memory_is_replayed_and_stays_a_finding(node: Node, met_by: str) -> None:
+    key = os.urandom(8).hex().encode()
+    node.apply(node.puts(key))
+    set_bit_after(rb"k" + key + rb"\x01.{8}")
+    if met_by == "entry":
+        effects = node.apply(node.commands(CommandKind.DELETE_RANGE, DeleteRangeRequest(key=key).SerializeToString()))
+    else:
+        messages = {"flush": FlushStore(), "checkpoint": BuildSnapshot(name="s"), "stop": StopActor()}
+        effects = node.turn(messages[met_by]) + (node.run_background() if node.background else [])
+    assert [each.fatal for each in effects if isinstance(each, Halt)] == [False]
+    node.actor._opener.close()
+    node.actor = node._make()
+    effects = node.open()
+    assert [(each.damage, each.applied) for each in sent(effects, StoreOpened)] == [(None, 0)]
+    assert sent(effects, StoreWasWrong)
+    node.actor.measure()
+    assert node.actor.metrics.status.is_store_undecided
 
 
 @pytest.mark.slow

@@ -161,7 +161,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
         _G, "Unix time at which the whole store was last read without damage; 0: not yet."
     ),
     "actd_store_undecided": Description(
-        _G, "1 if this member's store has differed from another one, and nobody could tell any more which was right."
+        _G, "1 if this member's store has differed from another one and nobody has decided, or its memory was damaged."
     ),
     "actd_log_damaged_info": Description(_G, "1 while a damaged file of the log cannot be replaced. Alert."),
     "actd_log_deleted_info": Description(
