@@ -45,7 +45,7 @@ PAGE_BYTES: Final = 500_000
 PATH_BYTES: Final = 2000
 """In a directory each file takes a round trip, which counts as so many bytes."""
 REASON_CHARACTERS_MAX: Final = 400
-ODD_NAME: Final = "; no listing works until that object is deleted"
+_ODD_NAME: Final = re.compile("empty path segment|illegal character")
 _ONE_FILE: Final = re.compile(r"body error|500 Internal|/about/.*status code: 5\d\d")
 """How servers answer for a file that is damaged on their disk. The archive tries whether they deliver others.
 Other errors pass more often, and count only for a note, which has a twin and is tried again."""
@@ -68,6 +68,10 @@ class BucketFailed(NodeError):
 
 class BucketFull(BucketFailed):
     """A directory has no room for a file."""
+
+
+class _OddName(BucketFailed):
+    """A name has `//`, `..` or a control character, for which the library fails the whole page of a listing."""
 
 
 class Stored(NamedTuple):
@@ -167,8 +171,8 @@ def _failing(place: object, *, passes: type[Exception] | tuple[type[Exception], 
         reason = _masked(" ".join(str(error).partition("\n\n")[0].replace('\r"', '\\r"').replace("\t", "\\t").split()))
         reason = _QUOTED_FILE.sub("", _SECRETS.sub("", reason))[:REASON_CHARACTERS_MAX]
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
-        if "empty path segment" in reason or "illegal character" in reason:
-            reason += ODD_NAME
+        if _ODD_NAME.search(str(error)):
+            raise _OddName(f"{place}: {reason}; no listing works until that object is deleted") from None
         raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from None
 
 
@@ -255,8 +259,8 @@ class ObjectStore:
     def list(self, prefix: str) -> dict[str, Stored]:
         try:
             files = self._list(prefix)
-        except BucketFailed as error:
-            if prefix or not str(error).endswith(ODD_NAME):
+        except _OddName:
+            if prefix:
                 raise
             files = self._list(FORMAT_DIR) | self._list(NEXT_FORMAT_DIR)  # what lies beside them does not matter
         if not files and self._probes and prefix in ("", FORMAT_DIR):
@@ -266,13 +270,35 @@ class ObjectStore:
         return files
 
     def _list(self, prefix: str) -> dict[str, Stored]:
-        """A web page in place of a later page looks like the end, so a long listing must show its last files again."""
+        """A listing has a first name, but no last. So only an odd name that sorts first or lies deeper is avoided."""
         try:
-            files = self._list_after(prefix, None)
-        except BucketFailed as error:
-            if not (prefix and str(error).endswith(ODD_NAME)):
+            return self._list_whole(prefix, None)
+        except _OddName:
+            if not prefix:
                 raise
-            files = self._list_after(prefix, f"{prefix}/0")  # a second slash sorts before every name of an archive
+        try:
+            return self._list_whole(prefix, f"{prefix}/0")  # those characters sort before every name of an archive
+        except _OddName:
+            if files := self._list_by_folder(prefix):
+                return files
+            raise
+
+    def _list_by_folder(self, prefix: str) -> dict[str, Stored]:
+        """Return the files without those in folders of no archive; none if an answer can have been a web page."""
+        with _failing(self._url):
+            top = self._ask(lambda: self._store.list_with_delimiter(prefix), PAGE_BYTES)
+        if len(top["objects"]) + len(top["common_prefixes"]) > PAGE_FILES // 2:
+            return {}
+        files = _by_name(top["objects"])
+        for folder in sorted(filter(FOLDER.fullmatch, top["common_prefixes"])):
+            if not (below := self._list(folder)):
+                return {}
+            files |= below
+        return dict(sorted(files.items()))
+
+    def _list_whole(self, prefix: str, name: str | None) -> dict[str, Stored]:
+        """A web page in place of a later page looks like the end, so a long listing must show its last files again."""
+        files = self._list_after(prefix, name)
         known = 0
         while len(files) - known > PAGE_FILES // 2:
             known = len(files)
@@ -296,8 +322,7 @@ class ObjectStore:
         with _failing(self._url):
             pages, page = self._ask(partial(next_page, []), PAGE_BYTES)
             while page:
-                for each in page:
-                    files[each["path"]] = Stored(each["size"], int(each["last_modified"].timestamp() * 1000))
+                files |= _by_name(page)
                 pages, page = self._ask(partial(next_page, [pages]), PAGE_BYTES, can_repeat=len(begun) <= RETRIES_MAX)
             return files
 
@@ -341,6 +366,10 @@ class ObjectStore:
     def delete(self, name: str) -> None:
         with _failing(self._url), suppress(FileNotFoundError):
             self._ask(lambda: self._store.delete(name), 0)
+
+
+def _by_name(objects: Sequence[Any]) -> dict[str, Stored]:
+    return {each["path"]: Stored(each["size"], int(each["last_modified"].timestamp() * 1000)) for each in objects}
 
 
 class Directory:

@@ -12,7 +12,6 @@ import traceback
 import zipfile
 from collections.abc import Callable, Iterator
 from compression import zstd
-from contextlib import nullcontext
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -396,28 +395,64 @@ def test_directory_repeats_a_call_that_hangs(tmp_path: Path, monkeypatch: pytest
     ended.set()
 
 
-@pytest.mark.parametrize("odd", ["v1//x", "v1/a//x"])
-def test_object_with_two_slashes_is_passed_over_or_named(monkeypatch: pytest.MonkeyPatch, odd: str) -> None:
+KEPT = [f"{FOLDER}/about/1", f"{FOLDER}/log/1", f"{FOLDER}/log/3", f"{FOLDER}/pieces/1", "v1/probe"]
+
+
+@contextlib.contextmanager
+def s3_with(monkeypatch: pytest.MonkeyPatch, files: list[str], *, web_page_for: str = "") -> Iterator[ObjectStore]:
+    """Yield a store whose server lists these files in one page, and nothing in the folder `web_page_for`."""
+
     class Listing(MaintenancePage):
         def do_GET(self) -> None:
             query = dict(parse_qsl(urlsplit(self.path).query))
-            keys = sorted(f"prefix/{name}" for name in (odd, "v1/0000000000000001/file", "v1/probe"))
-            rest = "<Size>1</Size><LastModified>2027-01-01T00:00:00Z</LastModified>"
-            found = [key for key in keys if key.startswith(query["prefix"]) and key > query.get("start-after", "")]
-            rows = "".join(f"<Contents><Key>{key}</Key>{rest}</Contents>" for key in found)
+            prefix, rest = query["prefix"], "<Size>1</Size><LastModified>2027-01-01T00:00:00Z</LastModified>"
+            keys = sorted(f"prefix/{name}" for name in files if prefix != f"prefix/{web_page_for}/")
+            rows = {}
+            for key in (key for key in keys if key.startswith(prefix) and key > query.get("start-after", "")):
+                child, slash, _ = key.removeprefix(prefix).partition("/")
+                if slash and "delimiter" in query:
+                    rows[f"<CommonPrefixes><Prefix>{prefix}{child}/</Prefix></CommonPrefixes>"] = 1
+                else:
+                    rows[f"<Contents><Key>{key}</Key>{rest}</Contents>"] = 0
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(f"<ListBucketResult>{rows}</ListBucketResult>".encode())
+            self.wfile.write(f"<ListBucketResult>{''.join(sorted(rows, key=rows.get))}</ListBucketResult>".encode())
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Listing) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         settings = {"ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}", "ALLOW_HTTP": "true", "TIMEOUT": "60s"}
         for name, value in (settings | {"ACCESS_KEY_ID": "id", "SECRET_ACCESS_KEY": "secret"}).items():
             monkeypatch.setenv(f"AWS_{name}", value)
-        for prefix in ("", "v1"):
-            with nullcontext() if odd == "v1//x" else pytest.raises(bucket.BucketFailed, match=odd):
-                assert list(ObjectStore("s3://bucket/prefix").list(prefix)) == ["v1/0000000000000001/file", "v1/probe"]
-        server.shutdown()
+        try:
+            yield ObjectStore("s3://bucket/prefix")
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize("folder", ["v1", FOLDER.rpartition("/")[0], FOLDER, f"{FOLDER}/log"])
+@pytest.mark.parametrize("odd", ["/x", "../x", "\tx", "2a//x", "a/./x", "a/Icon\tx"])
+def test_object_that_the_library_cannot_list_hides_no_file(
+    monkeypatch: pytest.MonkeyPatch, folder: str, odd: str
+) -> None:
+    with s3_with(monkeypatch, [*KEPT, f"{folder}/{odd}"]) as store:
+        assert [list(store.list(prefix)) for prefix in ("", "v1", FOLDER)] == [KEPT, KEPT, KEPT[:-1]]
+
+
+@pytest.mark.parametrize(
+    ("added", "web_page_for", "reason"),
+    [
+        ([f"{FOLDER}/log/2\tx"], "", r"log/2\\tx.*until that object is deleted"),
+        (["v1/a//x", *(f"v1/{number}" for number in range(bucket.PAGE_FILES))], "", "v1/a//x.*until that object"),
+        ([f"{FOLDER}/a//x"], f"{FOLDER}/log", "/a//x"),
+    ],
+    ids=["control character among the files", "several pages", "web page"],
+)
+def test_listing_around_such_an_object_is_whole_or_names_it(
+    monkeypatch: pytest.MonkeyPatch, added: list[str], web_page_for: str, reason: str
+) -> None:
+    refusal = pytest.raises(bucket.BucketFailed, match=reason)
+    with s3_with(monkeypatch, KEPT + added, web_page_for=web_page_for) as store, refusal:
+        store.list("v1")
 
 
 def test_listing_begins_again_on_a_new_connection_beside_a_page_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
