@@ -925,7 +925,11 @@ def _backup_place(reading: Reading) -> Iterator[Finding]:
         evidence = f"It is {ahead_s:+.0f} s from it, so `restore` and `undo` refuse times that are near a write."
         remedy = "Set the clock that is wrong. It is measured again after that step, and at each upload."
         yield Finding("backup_clock", "warn", "The cluster's clock is not that of its bucket", evidence, remedy)
-    if leader.state.backup.branches:
+    if lacked := leader.state.backup.lacked_generation:
+        evidence = f"Generation {lacked} has them, so the disks were rolled back, or a clone has written there."
+        remedy = "Restore it elsewhere, and take what you need. Then move its folder to another URL. To see it:"
+        yield Finding("backup_rollback", "bad", "The cluster lacks entries of its backup", evidence, remedy, listing)
+    elif leader.state.backup.branches:
         evidence = (
             "It has another branch, or a timeline that a person has begun, as by a restore or a recovery. With "
             "restore_at_start, a stopped cluster will not start."

@@ -974,6 +974,7 @@ class BackupActor:
             interval_s=self._config.interval_ms // 1000 if self._config.interval_ms > 1000 else None,
             vanished_time=self._about.vanished_ms // 1000 or None,
             branches=self._rivals or None,
+            lacked_generation=max(set(self._about.lacks).intersection(self._about.branches), default=None),
             generation=self._generation.began_ms * self._has_matched or None,
             clock_ahead_s=self._clock.ahead_s,
             clock_revision=self._clock.revision,

@@ -192,6 +192,7 @@ class BackupProgress(Document):
     """Only if it is longer than a second."""
     vanished_time: Annotated[float | None, Gauge("actd_backup_vanished_timestamp_seconds")] = None
     branches: Annotated[int | None, Gauge("actd_backup_branches")] = None
+    lacked_generation: Annotated[int | None, Gauge("actd_backup_lacked_generation")] = None
     generation: Annotated[int | None, Gauge("actd_backup_generation")] = None
     pauses_serving: Annotated[bool | None, Gauge("actd_backup_pauses_serving")] = None
     clock_ahead_s: Annotated[float | None, Gauge("actd_backup_clock_offset_seconds")] = None

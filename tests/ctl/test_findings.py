@@ -73,6 +73,8 @@ RESTORABLE = (
         ('actd_backup_lag_seconds 0;actd_backup_failing{task="tidy"} 1', "backup_failing"),
         (f"{RESTORABLE(NOW - 60)};actd_backup_gap_timestamp_seconds 5", "backup_gap"),
         (f"{RESTORABLE(NOW - 2 * DAY_S)};actd_backup_gap_timestamp_seconds 5", ""),
+        ("actd_backup_branches 1", "backup_branch"),
+        ("actd_backup_branches 1;actd_backup_lacked_generation 5", "backup_rollback"),
         ("actd_backup_verification_failed 1", "backup_damaged"),
         ("actd_backup_pauses_serving 1", "backup_pauses"),
         ('actd_backup_info{url="s3://other"} 1', "backup_differs"),

@@ -143,6 +143,9 @@ def test_only_a_fork_of_the_history_begins_a_generation_and_a_stop_loses_nothing
     old.rename(data)
     rolled_back = write_and_stop()
     assert backed.last_revisions() == [first, rolled_back]
+    backed.start()
+    backed.await_metric("actd_backup_lacked_generation")  # also under a later leader
+    assert backed.node.stop() == 0
 
     forced = write_and_stop("--force-new-cluster")
     assert backed.last_revisions() == [first, rolled_back, forced]
@@ -178,7 +181,8 @@ def test_a_copy_begins_a_generation_and_its_original_refuses_the_times_that_it_h
     missed = datetime.now(UTC)
     _, moved = (catalog := open_archive(backed.bucket.as_uri(), ()).catalog()).with_data()
     assert catalog.choose_for(moved.about.lineage[-1].id, Target(), moved.generation.began_ms) is moved
-    assert not backed.client.metrics().value("actd_backup_branches"), "it can as well have been moved"
+    for name in ("actd_backup_branches", "actd_backup_lacked_generation"):
+        assert not backed.client.metrics().value(name), "it can as well have been moved"
     backed.node.stop()
     shutil.rmtree(data)
     original.rename(data)

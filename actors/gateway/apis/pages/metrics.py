@@ -344,6 +344,7 @@ DESCRIPTIONS: Final[dict[str, Description]] = {
             "actd_backup_clock_offset_seconds": "Lead of the members' time on the bucket's, if over 2 s.",
             "actd_backup_clock_revision": "Up to here, the log has what the bucket shows of the times.",
             "actd_backup_branches": "Other generations of this cluster id, for which a restore would ask.",
+            "actd_backup_lacked_generation": "An earlier generation with entries that the cluster has lost.",
             "actd_backup_verified_timestamp_seconds": "Unix time of this leader's last successful verification.",
             "actd_backup_verification_failed": "1 if the last verification has found the backup damaged.",
             "actd_disk_free_bytes": "Free space of the file system, by directory of the node.",
