@@ -12,6 +12,7 @@ from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from copy import copy
+from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, filterfalse
 from pathlib import Path
@@ -39,7 +40,7 @@ from backup.catalog import (
 )
 from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, Measurement, Note, Piece, Point
 from config.backup import RECIPIENTS_MAX
-from protocol.entries import Entry, check_checksums
+from protocol.entries import Entry, check_checksums, time_of
 from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
 
@@ -124,6 +125,8 @@ class Archive:
         self._ever_damaged: set[str] = set()
         self._has_new_damage = False
         self._spared: set[LogFile] = set()
+        self._differs: dict[tuple[LogFile, LogFile], bool] = {}
+        """The result for each of `History.overlaps` that was compared."""
         self._scrubbed_ms = 0
 
     def twin(self) -> Archive:
@@ -134,6 +137,7 @@ class Archive:
 
     def read_key(self, file: str) -> None:
         """Decrypt with what `file` has now, if it is named; raise `KeyMissing` if it lacks a needed key."""
+        self._differs = {}
         try:
             self._identities = read_identities([Path(file)]) if file else self._identities
         except ConfigError as error:
@@ -164,13 +168,39 @@ class Archive:
         strangers = listed.difference(generation for generation, _ in files)
         self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
         stored_ms = {name: each.unix_ms for name, each in stored.items()}
-        listing = Listing(self._contents, self.damaged, stored_ms, self._unread)
+        self._differs = {key: each for key, each in self._differs.items() if all(log.name in stored for log in key)}
+        differing: set[str] = set()
+        listing = Listing(self._contents, self.damaged, stored_ms, self._unread, differing)
         later = sorted((each.size, name) for name, each in stored.items() if names.is_of_later_format(name, each.size))
         has_newer = any((data := self._fetch(name)) is None or names.is_intact(name, data) for _, name in later)
         while True:
             catalog = Catalog(files, listing, has_newer=has_newer, strangers=strangers)
-            if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
-                return catalog
+            histories = catalog.histories.values()
+            if self._are_intact([name for history in histories for name in history.decisive], stored):
+                with suppress(FileDamaged):  # it was merged meanwhile
+                    if not (found := self._differing([pair for history in histories for pair in history.overlaps])):
+                        return catalog
+                    differing |= found
+
+    def _differing(self, overlaps: list[tuple[LogFile, LogFile]]) -> set[str]:
+        """Return the second name of each pair that differs in its last common entry, as far as the keys allow.
+
+        A clone's file can cover the original's by name, with a later term and time, just as a new leader's does.
+        """
+        parts = lru_cache(2)(self.parts)
+
+        def stamp(log: LogFile, index: int) -> tuple[int, int | None]:
+            part, data = next(each for each in parts(log) if index <= each[0].last.index)
+            entry = self.entries(log, part, data)[index - part.first]
+            return entry.term, time_of(entry)  # members differ in the secrets that they leave out
+
+        for one, other in filterfalse(self._differs.__contains__, overlaps):
+            index = min(one.last.index, other.last.index)
+            try:
+                self._differs[one, other] = stamp(one, index) != stamp(other, index)
+            except KeyMissing:
+                self._differs[one, other] = False
+        return {other.name for one, other in overlaps if self._differs[one, other]}
 
     def ends(self, generation: Generation) -> dict[str, Point]:
         """Return the last points of a generation's log files and copies, by their names. It reads no file."""

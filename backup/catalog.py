@@ -6,7 +6,8 @@ overlap each other.
 Invariants:
 
 - An invalid file counts as an absent one. Only where it can be all that is left of something, it leads to a refusal.
-- Where two files claim one entry, they are read before their names count (`History.decisive`).
+- Where two files claim one entry, they are read before their names count (`History.decisive`), and compared
+  (`History.overlaps`).
 - No time and no revision chooses between two branches.
 """
 
@@ -145,6 +146,8 @@ class Listing(NamedTuple):
     """When they were written, by the clock of the bucket."""
     unread: Collection[str] = ()
     """The damaged notes and manifests whose content is unknown."""
+    differing: Collection[str] = ()
+    """The log files that contradict an entry of a valid one which begins no later."""
 
 
 class Target(NamedTuple):
@@ -219,7 +222,7 @@ class History:
         self.named_end = max([self.end, *map(_point_of, unread_moments)])
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
         self.unread_end = max(unread_moments, key=_point_of).name if self.named_end != self.end else ""
-        contradicting, forked = _after_a_fork(moments)
+        contradicting, forked = _after_a_fork(moments, listing.differing)
         # Twice as many after each round of unread or invalid ones; for the latter only such of a like size.
         invalid = [file.size for file in files if isinstance(file, LogFile | Copy) and file.name in self.damaged]
         alike, size_max = [*contradicting[-2 - 2 * len(invalid) :], *moments[-1 - len(invalid) :]], max([-1, *invalid])
@@ -252,7 +255,8 @@ class History:
         logs = [file for file in sound if isinstance(file, LogFile)]
         for log in sorted(logs, key=lambda log: (log.first, -log.last.index, log.name)):
             (self.redundant if self.logs and log.last.index <= self.logs[-1].last.index else self.logs).append(log)
-        self.decisive += self._rivals()
+        self.overlaps = self._find_overlaps()
+        """The log files that share an entry, except the parts that a merge has read. The second begins no earlier."""
         self.ends = {file.name: _point_of(file) for file in moments if file.name not in self.damaged}
         self.points = list(self.ends.values())
         named = [*self.points, *sorted(map(_point_of, unread_moments))]
@@ -284,15 +288,16 @@ class History:
         cut = [note for note in _abouts(self.listed) if note.size]
         return [note.name for note in unread or (cut if len(cut) >= ABOUT_COPIES else [])]
 
-    def _rivals(self) -> list[str]:
-        """Return the names of the log files that share an entry, except the parts that a merge has read."""
+    def _find_overlaps(self) -> list[tuple[LogFile, LogFile]]:
+        """Return `overlaps`, and make them `decisive`, as well as the merged files whose parts are still there."""
         pairs = [(before, log) for before, log in pairwise(self.logs) if log.first <= before.last.index]
-        names = [log.name for pair in pairs for log in pair]
         for log in self.redundant:
             chosen = self.logs[bisect_right(self.logs, log.first, key=lambda each: each.first) - 1]
             is_part = log.level < chosen.level and self.stored_ms[log.name] <= self.stored_ms[chosen.name]
-            names += [chosen.name] if is_part else [chosen.name, log.name]
-        return names
+            self.decisive.append(chosen.name)
+            pairs += [] if is_part else [(chosen, log)]
+        self.decisive += [log.name for pair in pairs for log in pair]
+        return pairs
 
     def _unread_moments(self, valid: list[LogFile | Copy]) -> list[LogFile | Copy]:
         """Return the files after the end that may not be read, unless one is all there is, or uploads have gone on."""
@@ -671,17 +676,18 @@ def _has_all(later: Lineage, end: Point) -> bool:
     )
 
 
-def _after_a_fork(moments: list[LogFile | Copy]) -> tuple[list[LogFile | Copy], list[str]]:
+def _after_a_fork(moments: list[LogFile | Copy], differing: Collection[str]) -> tuple[list[LogFile | Copy], list[str]]:
     """Return pairs of files that contradict each other, the earliest last; and the names of all files from there on.
 
-    Along one log terms never fall, and times only when the count of doubts rises.
+    Along one log terms never fall, and times only when the count of doubts rises. `differing` is as in `Listing`.
     """
 
     def clock(file: LogFile | Copy) -> tuple[int, int]:
         return _point_of(file).doubts, _point_of(file).unix_ms
 
     ordered = sorted(moments, key=lambda file: (-_point_of(file).index, _point_of(file).term, clock(file)))
-    fork, pairs = None, []
+    fork = min((file.first for file in moments if isinstance(file, LogFile) and file.name in differing), default=None)
+    pairs = []
     lowest_term = lowest_clock = ordered[0] if ordered else None
     for file in ordered:
         assert lowest_term is not None and lowest_clock is not None, "there are files"  # noqa: PT018

@@ -416,9 +416,9 @@ def test_overlap_that_counts_as_a_duplicate_is_noticed(monkeypatch: pytest.Monke
         test_two_members_that_tidy_from_old_and_incomplete_listings_lose_no_kept_moment(0, 60 * HOUR_MS)
 
 
-def twins() -> tuple[World, World]:
+def twins(*recipients: str) -> tuple[World, World]:
     """Return two clusters with one id, one bucket and equal stores."""
-    first, second = World(), World()
+    first, second = World(*recipients), World(*recipients)
     second.bucket, second.archive = first.bucket, first.archive
     return first, second
 
@@ -448,9 +448,31 @@ def test_overlapping_files_of_a_cluster_and_of_its_clone_are_not_woven_although_
     original.put(b"three")
     original.archived += 1
     original.log()
-    assert not original.history().is_forked
-    with pytest.raises(ArchiveError, match="two clusters have written"):
+    with pytest.raises(ArchiveError, match="one of two clusters"):
         original.restore()
+
+
+@pytest.mark.parametrize("recipients", [(), (str(KEY.to_public()),)], ids=["in clear", "encrypted"])
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_a_file_of_a_clone_hides_none_that_it_covers_by_name(recipients: tuple[str, ...], *, is_merged: bool) -> None:
+    original, clone = twins(*recipients)
+    clone.unix_ms += 500
+    clone.put(b"one")
+    clone.put(b"two")
+    clone.log()
+    clone.seconds(2)
+    if is_merged:
+        clone.tidy()
+    original.unix_ms += 1
+    original.put(b"only in the original")
+    own = original.log()
+    for target in ({}, {"revision": 3}):
+        with pytest.raises(ArchiveError, match=r"one of two clusters.* --to entry:1$"):
+            original.restore(**target)
+    archive = Archive(original.bucket, identities=[KEY])
+    assert archive.catalog().histories[GENERATION].is_forked
+    original.bucket.delete(own.name)
+    assert archive.catalog().histories[GENERATION].end == clone.point
 
 
 def test_the_log_of_a_clone_is_not_applied_to_the_copy_of_the_original() -> None:

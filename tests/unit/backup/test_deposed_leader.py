@@ -301,8 +301,9 @@ def test_files_of_its_term_that_no_earlier_actor_has_written_end_the_generation(
     assert begins_generation(voting_leader(term=term, inherited=inherited).run(1000)) == is_clone
 
 
-@pytest.mark.parametrize("is_intact", [True, False])
-def test_file_of_a_clone_within_its_log_is_noticed(*, is_intact: bool) -> None:
+@pytest.mark.parametrize(("is_intact", "differs"), [(True, False), (True, True), (False, True)])
+def test_file_of_a_clone_within_its_log_is_noticed(*, is_intact: bool, differs: bool) -> None:
+    """Without a key the leader only knows that it has not written the file, as if the entries were equal."""
     leader = voting_leader(term=1, inherited=2)
     leader.run(2000)
     store, idle = leader.store, leader.read
@@ -311,12 +312,16 @@ def test_file_of_a_clone_within_its_log_is_noticed(*, is_intact: bool) -> None:
         leader.bucket.put(log.name, bytes(log.size))
     last = log.last._replace(index=log.last.index + 1, unix_ms=log.last.unix_ms + 1)
     entries = tuple(Entry(Term(1), Index(index), EntryKind.NOOP, b"") for index in (log.first, last.index))
+    entries = entries if differs else (store.entries[-1], entries[1])
     leader.read = idle.model_copy(update={"entries": entries, "end": last})
     while not any(isinstance(each, RunInBackground) for each in leader.run(SOON_MS)):
         pass
     leader.read = idle
-    sent = [each.message for each in leader.run(70_000) if isinstance(each, Send)]
-    assert any(isinstance(each, BackupReported) and each.has_met_clone for each in sent) == is_intact
+    effects = leader.run(70_000)
+    sent = [each.message for each in effects if isinstance(each, Send)]
+    assert any(isinstance(each, BackupReported) and each.has_met_clone for each in sent) == (not differs)
+    assert Archive(leader.bucket).catalog().histories[GENERATION].is_forked == (is_intact and differs)
+    assert not is_intact or any(isinstance(each, Halt) for each in effects), "the next actor begins a generation"
     assert log.name in leader.bucket.list("") or not is_intact
 
 
