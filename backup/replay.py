@@ -18,6 +18,7 @@ from backup.clocks import misleading
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import CommandKind, Origin, decode_kinds_and_bodies, encode_batch
 from protocol.entries import (
+    STEP_MS_MAX,
     Entry,
     EntryKind,
     MemberHash,
@@ -313,7 +314,9 @@ class Replay:
                     for at, (part, data) in enumerate(parts):
                         stop.latest_ms = min(later_ms, *(each.last.unix_ms for each, _ in parts[at:]))
                         if part.last.index > store.applied:
-                            if not self._apply(store, history, part, self._entries(history, log, part, data), stop):
+                            entries = self._entries(history, log, part, data)
+                            if not self._apply(store, history, part, entries, stop):
+                                stop.check_not_ahead(history, log, [each for each, _ in parts[at:]], entries)
                                 return stop.check_agreed(history)
                             self.on_progress(part.size)
             except FileDamaged:  # or it was merged meanwhile
@@ -407,6 +410,24 @@ class _Stop:
                 "store, `actd restore --skip-hash-check` replays the log anyway)"
             )
             raise history.refusal(self._agreed, problem)
+
+    def check_not_ahead(self, history: History, log: LogFile, parts: list[LogFile], entries: list[Entry]) -> None:
+        """Raise `ArchiveError` if a time has ended the replay at an entry of version 0.3 that was stamped too late.
+
+        That version notes no doubt, and repeats a time until the clock has passed it. `parts` are the rest of `log`,
+        and the first has the `entries`.
+        """
+        store, part = self._store, parts[0]
+        if self.to.unix_ms is None or store.version >= V0_4:
+            return
+        next_ms = time_of(entries[store.applied + 1 - part.first])
+        ends = (*(each.last for each in parts), *history.points)
+        is_repeated = any(end.unix_ms == next_ms and end.revision > part.last.revision for end in ends)
+        if is_repeated or 0 < (part.uploaded_ms or history.stored_ms[log.name]) < self.to.unix_ms - STEP_MS_MAX:
+            raise ArchiveError(
+                "the cluster's clock was ahead then, by its own later times or the bucket's; give a revision. It is "
+                f"one from {store.revision} to {history.end.revision}"
+            )
 
     def is_before(self, entry: Entry, history: History) -> bool:
         """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""

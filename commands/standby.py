@@ -223,7 +223,7 @@ def _check_time(feeds: BackupFeeds, to: Target) -> None:
     """Raise `NodeError` if the log or the bucket shows a wrong clock near that time, and a restore would refuse it."""
     history = feeds.history
     problem = clock_error_text(history, to) or "the source has had doubtful times" * history.has_doubts_since(to)
-    if problem:
+    if problem := problem or clock_warning(history, to):
         with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work)) as replay:
             try:
                 check_clock(replay, history, to, replay.point_at(history.generation, to), is_for_keys=False)

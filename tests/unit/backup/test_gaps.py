@@ -80,6 +80,27 @@ def test_restore_refuses_only_the_times_around_a_start_at_version_0_3(*, is_copi
     assert [world.restore(unix_ms=each).revision for each in (last_ms - 1, last_ms, world.now_ms - 1500)] == [3, 4, 5]
 
 
+@pytest.mark.parametrize("witness", ["the bucket", "later files", "later parts"])
+def test_restore_refuses_the_times_that_a_clock_ahead_has_covered_at_version_0_3(witness: str) -> None:
+    """Release 0.3 repeats the wrong time until the clock has passed it."""
+    world = world_at(V0_3)
+    began_ms = world.now_ms
+    if witness == "the bucket":
+        world.bucket.unix_ms = lambda: began_ms + 1000
+    world.seconds(1, 50_000)
+    world.seconds(0 if witness == "the bucket" else 2, 0)
+    world.bucket.unix_ms = lambda: world.now_ms
+    world.seconds(2)
+    if witness == "later parts":
+        for count in [len(world.history().logs)] * 2:
+            list(world.archive.tidy(world.archive.catalog(), world.generation, world.now_ms, 1 << 40, count))
+        assert len([name for name in world.bucket if "/log/" in name]) == 1
+    with pytest.raises(ArchiveError, match=f"clock was ahead.* from 4 to {world.store.revision}$"):
+        world.restore(unix_ms=began_ms + 10_000)
+    revisions = [world.restore(unix_ms=each).revision for each in (began_ms - 1, began_ms + 50_000, world.now_ms - 1)]
+    assert revisions == [3, world.store.revision - 2, world.store.revision - 1]
+
+
 def test_refusal_names_no_write_from_after_a_gap_as_the_last_one_before_it() -> None:
     world = world_at(V0_4)
     forced = Configuration((1,)).branched(Origin.FORCE, LOG_START, 0, 1, 1)
