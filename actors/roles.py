@@ -23,7 +23,7 @@ def run_raft(context: ProcessContext) -> int:
 
     rng = random.Random(os.urandom(16))
     actor = RaftActor(context.identity, context.config.raft, rng, context.supervisor_link.progress.started)
-    actor.probes.start(context.unix_ms)
+    actor.probes.start(context.unix_ms, context.clock())
     if (backup := context.config.backup) is not None:
         actor.backup.settings, actor.backup.uploads.interval_ms = settings_of(backup), backup.interval_ms
         if backup.restore_at_start:

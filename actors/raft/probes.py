@@ -37,6 +37,8 @@ SAMPLES: Final = 5
 """Round trips of which the shortest is reported. With fewer, a busy processor would look like a slow link."""
 CLOCK_TOLERANCE_MS: Final = 1000
 """Within this distance from the median a leader takes its own clock, which it reads more exactly than the others."""
+READING_MS_MAX: Final = 100
+"""The wall clock is read again if the monotonic one has moved more around that."""
 SETTLE_MS: Final = 60_000
 """A time that has jumped is doubted until it jumps back, or has run on for so long."""
 
@@ -77,6 +79,7 @@ class PeerProbes:
         """`after_round` shares the timer of the pings."""
         self._actor, self._is_damaged, self._after_round = actor, is_damaged, after_round
         self.unix_ms: Callable[[], int] = lambda: 0
+        self._monotonic_ms: Callable[[], Millis] | None = None
         self.on_reply: Callable[[Raft, MemberId, peer.DurablePingReply], None] = lambda _core, _member, _reply: None
         self.sightings: Callable[[Raft], tuple[tuple[Sighting, ...], tuple[Run, ...]]] = lambda _core: ((), ())
         """As `Vanished.told`; `on_reply` gets those of the others."""
@@ -100,9 +103,9 @@ class PeerProbes:
         self._before_jump = (0, 0)
         """The time of the last entry before the last jump, and by how much the clock has gone back."""
 
-    def start(self, unix_ms: Callable[[], int]) -> None:
-        """Begin to send pings. The process calls this, because an actor has no wall clock."""
-        self.unix_ms = unix_ms
+    def start(self, unix_ms: Callable[[], int], monotonic_ms: Callable[[], Millis] | None = None) -> None:
+        """Begin to send pings. The process calls this, because an actor has no clocks."""
+        self.unix_ms, self._monotonic_ms = unix_ms, monotonic_ms
         self.timer.set(Millis(0))
         self._is_started = True
 
@@ -110,9 +113,17 @@ class PeerProbes:
         """Return milliseconds since 1970, or None while the clocks of a majority are not known."""
         if not self._is_started:
             return None
-        own = self.unix_ms()
+        own, now = self._own_clocks(now)
         clocks = self._clocks(core, now, own)
         return _agreed(own, clocks) if 2 * len(clocks) > len(core.configuration.voters) else None
+
+    def _own_clocks(self, now: Millis) -> tuple[int, Millis]:
+        """Return the wall clock and the monotonic one at one moment. Against `now`, a pause would look like a jump."""
+        while True:
+            own = self.unix_ms()
+            before, now = now, self._monotonic_ms() if self._monotonic_ms else now
+            if now - before <= READING_MS_MAX:
+                return own, now
 
     def _clocks(self, core: Raft, now: Millis, own: int) -> list[int]:
         if abs(own - now - self._own_origin_ms) > STEP_MS_MAX:  # it may be the monotonic clock that has stood still
@@ -128,7 +139,7 @@ class PeerProbes:
         """Return the time for a new entry, and whether it is sure; None if it can have none."""
         if not self._is_started:
             return None
-        own, voters = self.unix_ms(), len(core.configuration.voters)
+        (own, now), voters = self._own_clocks(now), len(core.configuration.voters)
         clocks = self._clocks(core, now, own)
         if 2 * len(clocks) <= voters and core.version < V0_4:
             return None
@@ -281,9 +292,10 @@ class PeerProbes:
                 self.claims.on_commit(core, sender, message.committed, now)
                 self.on_reply(core, sender, message)
             self._backup.on_fitness(core, self._of_voters(core), now)  # before a new leader's first upload
-            if round_trip_ms <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
+            own, now = self._own_clocks(now)
+            if now - message.sent_at <= STEP_MS_MAX:  # a later reply cannot tell a wrong clock from a slow link
                 link.origins.append(message.unix_ms - now)
-            link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - self.unix_ms()))
+            link.samples.append((round_trip_ms, message.unix_ms + round_trip_ms // 2 - own))
 
     def _note_durable(self, core: Raft, sender: MemberId, reply: peer.DurablePingReply) -> None:
         link = self._links[sender]

@@ -1,5 +1,7 @@
 """Pings between members give the gauges of silence, round trip and clock, and change nothing else."""
 
+import itertools
+
 import pytest
 from test_peer_admission import bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, RaftDriver
@@ -126,6 +128,25 @@ def test_a_jump_says_nothing_about_an_entry_from_before_the_start() -> None:
     driver.actor.probes.read_clock(core, driver.now)
     error_ms = 0
     assert driver.actor.probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now, False)
+
+
+@pytest.mark.parametrize("paused_at", range(2))
+def test_a_pause_within_a_turn_is_no_jump(paused_at: int) -> None:
+    driver, readings, paused_ms = RaftDriver(size=1), itertools.count(-99), 0
+
+    def monotonic_ms() -> Millis:
+        nonlocal paused_ms
+        paused_ms += 2500 * (next(readings) == paused_at)
+        return Millis(driver.now + paused_ms)
+
+    driver.actor.probes.start(lambda: EPOCH_MS + monotonic_ms(), monotonic_ms)
+    driver.open()
+    core = driver.actor.core
+    assert core is not None
+    driver.actor.probes.read_clock(core, driver.now)
+    readings = itertools.count()
+    assert driver.actor.probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now + 2500, True)
+    assert not core.has_time_jumped
 
 
 def test_the_first_write_after_a_jump_tells_of_it() -> None:
