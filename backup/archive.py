@@ -45,6 +45,8 @@ from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
 
 NoteKind = Literal["seen", "wanted", "damaged", "refuted", "cut", "late", "probe", "withdrawn"]
+REFUSING: Final = ("late", "cut", "refuted")
+"""These notes count by their sealed names, which say all. Otherwise a cut one would end the refusal that it is for."""
 
 PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10
@@ -252,6 +254,8 @@ class Archive:
     def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
         wanted = {}
         for file in files:
+            if isinstance(file, Note) and file.kind in REFUSING and names.is_intact(file.name, NOTE):
+                continue
             if stored[file.name].is_unreadable:
                 self.damaged[file.name] = UNREADABLE
                 self._unread.add(file.name)

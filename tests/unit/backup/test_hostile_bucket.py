@@ -30,7 +30,7 @@ from test_archive import KEY, World, hash_of
 from actors.supervisor import backup_check
 from actors.supervisor.backup_check import NOT_CHECKED, reason_not_to_found
 from backup import bucket, names
-from backup.archive import JSON_BYTES_MAX, Archive, FileDamaged, clusters_of
+from backup.archive import JSON_BYTES_MAX, Archive, FileDamaged, NoteKind, clusters_of
 from backup.bucket import Directory, ObjectStore
 from backup.catalog import About, ArchiveError, Target, point_text
 from backup.succession import claim_founding
@@ -157,6 +157,14 @@ def test_notes_that_are_all_cut_leave_the_keep_unknown() -> None:
         world.bucket[name] = b""
     with pytest.raises(ArchiveError, match="has 0 bytes"):
         world.tidy(keep_ms=1)
+
+
+@pytest.mark.parametrize("kind", ["late", "cut", "refuted"])
+def test_a_note_that_refuses_the_end_does_so_also_if_it_is_cut(kind: NoteKind) -> None:
+    world = World()
+    world.bucket[world.archive.write_note(GENERATION, kind, world.point.index + (kind != "refuted"))] = b""
+    with pytest.raises(ArchiveError):
+        world.history().check_seen() if kind == "late" else world.restore()
 
 
 def test_verify_passes_an_added_file_and_asks_only_once_for_a_damaged_one() -> None:
