@@ -488,6 +488,7 @@ class Archive:
         """
         since_ms, self._scrubbed_ms = max(self._scrubbed_ms or now_ms, now_ms - SCRUB_STEP_MS_MAX), now_ms
         files: list[File] = [log for each in line for log in each.logs]
+        files += [manifest for each in line for manifest in each.copies]
         for file in files + [piece for each in line for piece in each.pieces.values()]:
             if (crc32(file.name.encode()) * 1000 - since_ms) % SCRUB_MS < now_ms - since_ms and file not in deleted:
                 with suppress(FileDamaged):  # the next catalog does without it

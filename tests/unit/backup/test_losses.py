@@ -87,7 +87,7 @@ def test_each_file_is_read_once_a_week_and_a_flipped_bit_is_a_loss() -> None:
     world = World()
     world.seconds(5)
     history, (_, noted) = world.history(), look(world, About(keep_ms=HOUR_MS))
-    names = [*(log.name for log in history.logs), *(piece.name for piece in history.pieces.values())]
+    names = [file.name for file in (*history.logs, *history.copies, *history.pieces.values())]
     world.bucket[names[-1]] = bytes([world.bucket[names[-1]][0] ^ 1]) + world.bucket[names[-1]][1:]
     catalog = world.archive.catalog()
     assert not look(world, noted)[0]
