@@ -27,6 +27,8 @@ from raft.slow_batches import SlowBatches
 from raft.state import MemberState
 from raft.transfer import LeadershipTransfer
 
+JITTER_MS: Final = 100
+"""An only voter's time can go back by so much without a doubt. ntpd makes no smaller step."""
 SEEN_CONTEXTS: Final = 4096
 """A forwarded batch is recognised as new while fewer than this many later ones have overtaken it."""
 REPEATED_BYTES_MAX: Final = 1024
@@ -202,9 +204,12 @@ class ProposalQueue(RequestTable[tuple[bytes, int]]):
         if state.version < V0_4:
             return with_time(data, max(unix_ms, last_ms))
         has_jumped, state.has_time_jumped = state.has_time_jumped, False
-        state.owes_time = not is_sure
         if last_ms - unix_ms > STEP_MS_MAX:  # after a start in a doubt it is only a bound, by this machine's clock
             last_ms = state.log.time_at(state.log.last.index)
+        if is_sure and JITTER_MS < last_ms - unix_ms <= STEP_MS_MAX and len(state.configuration.voters) == 1:
+            # A single clock differs from no other, so it was set. The store takes times back only for a larger step.
+            unix_ms, is_sure = last_ms - STEP_MS_MAX - 1, False
+        state.owes_time = not is_sure
         unix_ms = last_ms if 0 < last_ms - unix_ms <= STEP_MS_MAX else unix_ms
         return with_time(data, unix_ms, is_doubtful=not is_sure, has_jumped=has_jumped, has_checksum=True)
 

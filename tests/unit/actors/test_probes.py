@@ -1,6 +1,7 @@
 """Pings between members give the gauges of silence, round trip and clock, and change nothing else."""
 
 import itertools
+import random
 
 import pytest
 from test_peer_admission import bound_driver, protected_state, raft_of
@@ -30,6 +31,10 @@ from protocol.messages.gateway_raft import (
     VolumeNeeded,
 )
 from protocol.types import Incarnation, Index, MemberId, Millis, StoreId, Term
+from storage.mvcc.stamps import revisions_at
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.store_driver import StoreDriver
 
 EPOCH_MS = 1_700_000_000_000
 
@@ -128,6 +133,27 @@ def test_a_jump_says_nothing_about_an_entry_from_before_the_start() -> None:
     driver.actor.probes.read_clock(core, driver.now)
     error_ms = 0
     assert driver.actor.probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now, False)
+
+
+@pytest.mark.parametrize(("back_ms", "answers"), [(50, [(2, 2), (4, 4)]), (1800, [(2, 4), (2, 4)])])
+def test_only_voter_whose_clock_steps_back_a_little_answers_no_repeated_time(back_ms: int, answers: list) -> None:
+    driver, error_ms, store = RaftDriver(size=1), 0, StoreDriver(lambda: SimEngine(SimDisk(random.Random(1)), "store"))
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now + error_ms)
+    driver.open()
+    driver.persist()
+    driver.persist()
+    core = driver.actor.core
+    assert core is not None
+    store.store.version = core.version
+    for number, (pause_ms, error_ms) in enumerate([(0, 0), (9000, 0), (10, -back_ms), (9000, -back_ms)], 1):  # noqa: B007
+        driver.now = Millis(driver.now + pause_ms)
+        driver.turn(ProposeBatch(batch_number=number, data=encode_batch(Origin(N1, Incarnation(4), number), [])))
+        (entry,) = core.log.between(core.log.last.index, core.log.last.index)
+        store.unix_ms, store.is_doubtful = time_of(entry), has_doubtful_time(entry)
+        store.put(b"key")
+    stepped_ms = EPOCH_MS + driver.now - 9010
+    found = [revisions_at(store.store.engine, store.store.state(), stepped_ms + each) for each in (-500, 0)]
+    assert found == answers
 
 
 @pytest.mark.parametrize("paused_at", range(2))
