@@ -12,6 +12,7 @@ from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from copy import copy
+from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, filterfalse
 from pathlib import Path
@@ -39,11 +40,13 @@ from backup.catalog import (
 )
 from backup.names import FILE_BYTES_MAX, NOTE, Copy, File, Generation, LogFile, Measurement, Note, Piece, Point
 from config.backup import RECIPIENTS_MAX
-from protocol.entries import Entry, check_checksums
+from protocol.entries import Entry, check_checksums, time_of
 from protocol.errors import ConfigError, Corruption, DiskFailed
 from storage.engine.disk import Disk, DiskFile
 
 NoteKind = Literal["seen", "wanted", "damaged", "refuted", "cut", "late", "probe", "withdrawn"]
+REFUSING: Final = ("late", "cut", "refuted")
+"""These notes count by their sealed names, which say all. Otherwise a cut one would end the refusal that it is for."""
 
 PIECE_BYTES: Final = 8 << 20
 TABLE_TAIL_BYTES: Final = 64 << 10
@@ -124,6 +127,8 @@ class Archive:
         self._ever_damaged: set[str] = set()
         self._has_new_damage = False
         self._spared: set[LogFile] = set()
+        self._differs: dict[tuple[LogFile, LogFile], bool] = {}
+        """The result for each of `History.overlaps` that was compared."""
         self._scrubbed_ms = 0
 
     def twin(self) -> Archive:
@@ -134,6 +139,7 @@ class Archive:
 
     def read_key(self, file: str) -> None:
         """Decrypt with what `file` has now, if it is named; raise `KeyMissing` if it lacks a needed key."""
+        self._differs = {}
         try:
             self._identities = read_identities([Path(file)]) if file else self._identities
         except ConfigError as error:
@@ -164,13 +170,39 @@ class Archive:
         strangers = listed.difference(generation for generation, _ in files)
         self._check_files([file for _, file in files if not isinstance(file, Note)], stored)
         stored_ms = {name: each.unix_ms for name, each in stored.items()}
-        listing = Listing(self._contents, self.damaged, stored_ms, self._unread)
+        self._differs = {key: each for key, each in self._differs.items() if all(log.name in stored for log in key)}
+        differing: set[str] = set()
+        listing = Listing(self._contents, self.damaged, stored_ms, self._unread, differing)
         later = sorted((each.size, name) for name, each in stored.items() if names.is_of_later_format(name, each.size))
         has_newer = any((data := self._fetch(name)) is None or names.is_intact(name, data) for _, name in later)
         while True:
             catalog = Catalog(files, listing, has_newer=has_newer, strangers=strangers)
-            if self._are_intact([name for history in catalog.histories.values() for name in history.decisive], stored):
-                return catalog
+            histories = catalog.histories.values()
+            if self._are_intact([name for history in histories for name in history.decisive], stored):
+                with suppress(FileDamaged):  # it was merged meanwhile
+                    if not (found := self._differing([pair for history in histories for pair in history.overlaps])):
+                        return catalog
+                    differing |= found
+
+    def _differing(self, overlaps: list[tuple[LogFile, LogFile]]) -> set[str]:
+        """Return the second name of each pair that differs in its last common entry, as far as the keys allow.
+
+        A clone's file can cover the original's by name, with a later term and time, just as a new leader's does.
+        """
+        parts = lru_cache(2)(self.parts)
+
+        def stamp(log: LogFile, index: int) -> tuple[int, int | None]:
+            part, data = next(each for each in parts(log) if index <= each[0].last.index)
+            entry = self.entries(log, part, data)[index - part.first]
+            return entry.term, time_of(entry)  # members differ in the secrets that they leave out
+
+        for one, other in filterfalse(self._differs.__contains__, overlaps):
+            index = min(one.last.index, other.last.index)
+            try:
+                self._differs[one, other] = stamp(one, index) != stamp(other, index)
+            except KeyMissing:
+                self._differs[one, other] = False
+        return {other.name for one, other in overlaps if self._differs[one, other]}
 
     def ends(self, generation: Generation) -> dict[str, Point]:
         """Return the last points of a generation's log files and copies, by their names. It reads no file."""
@@ -222,6 +254,8 @@ class Archive:
     def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
         wanted = {}
         for file in files:
+            if isinstance(file, Note) and file.kind in REFUSING and names.is_intact(file.name, NOTE):
+                continue
             if stored[file.name].is_unreadable:
                 self.damaged[file.name] = UNREADABLE
                 self._unread.add(file.name)
@@ -454,6 +488,7 @@ class Archive:
         """
         since_ms, self._scrubbed_ms = max(self._scrubbed_ms or now_ms, now_ms - SCRUB_STEP_MS_MAX), now_ms
         files: list[File] = [log for each in line for log in each.logs]
+        files += [manifest for each in line for manifest in each.copies]
         for file in files + [piece for each in line for piece in each.pieces.values()]:
             if (crc32(file.name.encode()) * 1000 - since_ms) % SCRUB_MS < now_ms - since_ms and file not in deleted:
                 with suppress(FileDamaged):  # the next catalog does without it

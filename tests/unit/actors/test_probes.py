@@ -1,5 +1,8 @@
 """Pings between members give the gauges of silence, round trip and clock, and change nothing else."""
 
+import itertools
+import random
+
 import pytest
 from test_peer_admission import bound_driver, protected_state, raft_of
 from test_raft import N1, N2, N3, RaftDriver
@@ -28,6 +31,10 @@ from protocol.messages.gateway_raft import (
     VolumeNeeded,
 )
 from protocol.types import Incarnation, Index, MemberId, Millis, StoreId, Term
+from storage.mvcc.stamps import revisions_at
+from testing.simulator.storage.memory_engine import SimEngine
+from testing.simulator.storage.power_cut_disk import SimDisk
+from testing.simulator.storage.store_driver import StoreDriver
 
 EPOCH_MS = 1_700_000_000_000
 
@@ -126,6 +133,46 @@ def test_a_jump_says_nothing_about_an_entry_from_before_the_start() -> None:
     driver.actor.probes.read_clock(core, driver.now)
     error_ms = 0
     assert driver.actor.probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now, False)
+
+
+@pytest.mark.parametrize(("back_ms", "answers"), [(50, [(2, 2), (4, 4)]), (1800, [(2, 4), (2, 4)])])
+def test_only_voter_whose_clock_steps_back_a_little_answers_no_repeated_time(back_ms: int, answers: list) -> None:
+    driver, error_ms, store = RaftDriver(size=1), 0, StoreDriver(lambda: SimEngine(SimDisk(random.Random(1)), "store"))
+    driver.actor.probes.start(lambda: EPOCH_MS + driver.now + error_ms)
+    driver.open()
+    driver.persist()
+    driver.persist()
+    core = driver.actor.core
+    assert core is not None
+    store.store.version = core.version
+    for number, (pause_ms, error_ms) in enumerate([(0, 0), (9000, 0), (10, -back_ms), (9000, -back_ms)], 1):  # noqa: B007
+        driver.now = Millis(driver.now + pause_ms)
+        driver.turn(ProposeBatch(batch_number=number, data=encode_batch(Origin(N1, Incarnation(4), number), [])))
+        (entry,) = core.log.between(core.log.last.index, core.log.last.index)
+        store.unix_ms, store.is_doubtful = time_of(entry), has_doubtful_time(entry)
+        store.put(b"key")
+    stepped_ms = EPOCH_MS + driver.now - 9010
+    found = [revisions_at(store.store.engine, store.store.state(), stepped_ms + each) for each in (-500, 0)]
+    assert found == answers
+
+
+@pytest.mark.parametrize("paused_at", range(2))
+def test_a_pause_within_a_turn_is_no_jump(paused_at: int) -> None:
+    driver, readings, paused_ms = RaftDriver(size=1), itertools.count(-99), 0
+
+    def monotonic_ms() -> Millis:
+        nonlocal paused_ms
+        paused_ms += 2500 * (next(readings) == paused_at)
+        return Millis(driver.now + paused_ms)
+
+    driver.actor.probes.start(lambda: EPOCH_MS + monotonic_ms(), monotonic_ms)
+    driver.open()
+    core = driver.actor.core
+    assert core is not None
+    driver.actor.probes.read_clock(core, driver.now)
+    readings = itertools.count()
+    assert driver.actor.probes.read_clock(core, driver.now) == (EPOCH_MS + driver.now + 2500, True)
+    assert not core.has_time_jumped
 
 
 def test_the_first_write_after_a_jump_tells_of_it() -> None:
