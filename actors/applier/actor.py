@@ -156,9 +156,8 @@ class ApplierActor:
         self._hash_checks = HashChecks(identity.member, self._errors, self._damage)
         self._damage_effects: list[Effect] = []
         self._errors.on_corruption = lambda error: self._damage_effects.extend(self._on_unreadable(str(error)))
-        self._is_store_lost = False
-        """The store is damaged, and not in use any more."""
-        self._is_store_empty = False
+        self._is_store_lost = self._is_store_empty = False
+        """A lost store is damaged, and not in use any more."""
         interval_ms = 0 if open_checkpoint is None else config.storage.scrub_interval_ms
         self._unix_ms, self._open_checkpoint = unix_ms, open_checkpoint or open_engine
         self._scrub = Scrub(

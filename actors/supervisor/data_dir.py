@@ -313,8 +313,7 @@ class DataDirectory:
         self.listed_urls = tuple(url for each in others for url in each.peer_urls)
         """As `NodePlan.listed_urls`."""
         self._prefers_stored_identity = founding is not None or join is not None
-        self._join = join
-        self._inquire = inquire
+        self._join, self._inquire = join, inquire
         self._segment_bytes = config.storage.wal_segment_bytes
         self._name = name
         self._made_for = [config.token, name, *sorted(node.name for node in config.nodes)]
@@ -347,9 +346,8 @@ class DataDirectory:
         self._is_version_checked = False
         """The last start was of a release with the same oldest cluster version. Each start writes the file anew."""
         self._incarnation = 0
-        self.is_unwritten = False
-        """The disk has refused something that it should remember, so `rewrite` is to be repeated."""
-        self._write_error = ""
+        self.write_error = ""
+        """Why the disk has refused something that it should remember. Then `rewrite` is to be repeated."""
         self._member_path = MemberPath.NOTHING
         self._lock: int | None = None
         self._log_lock = ExitStack()
@@ -758,24 +756,18 @@ class DataDirectory:
             self.check_locked()
             write_sightings(PosixDisk(self.path), sightings)
         except (StartRefused, DiskFailed) as error:
-            self._note_unwritten(error)
+            self.write_error = str(error)
 
     def rewrite(self) -> None:
-        """Store the identity and the memory again, which also ends any damage of their files. See `is_unwritten`."""
-        self.is_unwritten = False
+        """Store the identity and the memory again, which also ends any damage of their files. See `write_error`."""
+        self.write_error = ""
         try:
             self.check_locked()
             if read_timeline(self.path) != self.memory.timeline:
                 write_timeline(self.path, self.memory.timeline)
             self._write()
         except StartRefused as error:
-            self._note_unwritten(error)
-
-    def _note_unwritten(self, error: Exception) -> None:
-        if str(error) != self._write_error:
-            remedy = "make room; until then a restart forgets what this member has learned about other histories"
-            structlog.get_logger().warning("identity_not_written", reason=str(error), remedy=remedy)
-        self.is_unwritten, self._write_error = True, str(error)
+            self.write_error = str(error)
 
     def remember_loss(self, loss: Damaged | None) -> None:
         """Store what other members have shown this directory to lack, if anything. Raises as `write_timeline`."""

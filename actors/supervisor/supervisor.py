@@ -154,6 +154,7 @@ class Supervisor:
         self._restart_gateway_at: float | None = None
         self._start_feeder_at = 0.0
         self._rewritten_at = time.monotonic()
+        self._write_error = ""
         self._checked_at = time.monotonic()
         self._gateway_reported_stalled = False
         """Whether raft was notified that the gateway is stalled or not running."""
@@ -521,10 +522,7 @@ class Supervisor:
             self._start_group()
         if self._restart_gateway_at is not None and now >= self._restart_gateway_at and not self._is_ending:
             self._start_gateway()
-        rewrite_s = REWRITE_RETRY_S if self._directory.is_unwritten else self._config.storage.scrub_interval_ms / 1000
-        if 0 < rewrite_s < now - self._rewritten_at:
-            self._rewritten_at = now
-            self._directory.rewrite()
+        self._rewrite_identity(now)
         if now >= self._start_feeder_at and self._children.find(FEEDER) is None:
             self._start_feeder_at = now + FEEDER_INTERVAL_S
             if os.access(self._directory.path / FEEDER_SETTINGS, os.F_OK) and not self._is_ending:
@@ -574,6 +572,18 @@ class Supervisor:
 
     def _send_to_raft(self, message: Message) -> None:
         self._children.send("raft", message)
+
+    def _rewrite_identity(self, now: float) -> None:
+        """Write it as often as the store is scrubbed, and soon after the disk has refused it."""
+        error = self._directory.write_error
+        if error and error != self._write_error:
+            remedy = "make room; until then a restart forgets what this member has learned about other histories"
+            self._log.warning("identity_not_written", reason=error, remedy=remedy)
+        self._write_error = error
+        interval_s = REWRITE_RETRY_S if error else self._config.storage.scrub_interval_ms / 1000
+        if 0 < interval_s < now - self._rewritten_at:
+            self._rewritten_at = now
+            self._directory.rewrite()
 
     def _check_progress(self) -> None:
         """Kill actors that hang, and notify raft of actors that make no progress."""

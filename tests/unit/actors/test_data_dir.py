@@ -437,10 +437,10 @@ def test_what_the_disk_has_refused_is_written_when_it_takes_it_again(tmp_path: P
         (tmp_path / refused).unlink(missing_ok=True)
         (tmp_path / refused / "in the way").mkdir(parents=True)
         one.remember(memory := one.memory._replace(timeline=TimelineId(6), sightings=known))
-        assert one.is_unwritten
+        assert one.write_error
         shutil.rmtree(tmp_path / refused)
         one.rewrite()
-        assert not one.is_unwritten
+        assert not one.write_error
     with closing(directory(tmp_path)) as again:
         again.open()
         assert again.memory == memory
