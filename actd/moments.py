@@ -12,7 +12,7 @@ Moment = int | datetime
 _WORDS: Final = "s sec second seconds m min minute minutes h hour hours d day days w week weeks"
 _UNITS_NS: Final = {word: UNITS_NS[word[0]] for word in _WORDS.split()}
 _DATE: Final = r"\d{4}-\d\d-\d\d"
-_TIME: Final = r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)? ?(?:Z|[+-]\d\d(?::?\d\d)?)?"
+_TIME: Final = r"\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)? ?(?:Z|[+-]\d\d(?::?[0-5]\d)?)?"
 _AMOUNT: Final = r"(\d+(?:\.\d+)?) *([a-z]+) *"
 
 
@@ -40,13 +40,14 @@ def parse_moment(text: str, now: datetime | None = None, zone: tzinfo | None = N
             return now - timedelta(seconds=ago_ns / SECOND_NS)
         if not re.fullmatch(f"{_TIME}|{_DATE}(?:[T ]{_TIME})?", text):
             raise ValueError(text)
-        if re.match(r"\d\d?:", text):
-            of_day = time.fromisoformat(text if text[2] == ":" else f"0{text}")
+        iso = re.sub(r"(?<![^T ])(?=\d:)", "0", re.sub(r" (?=[Z+-])", "", text))
+        if iso[2] == ":":
+            of_day = time.fromisoformat(iso)
             today = datetime.combine(now.astimezone(of_day.tzinfo or zone).date(), of_day)
             is_past = today.replace(tzinfo=of_day.tzinfo or zone).astimezone() <= now
             moment = today if is_past else today - timedelta(days=1)
         else:
-            moment = datetime.fromisoformat(text)
+            moment = datetime.fromisoformat(iso)
             moment.astimezone()  # the years 1 and 9999 overflow
     except ValueError, OverflowError, IndexError:
         examples = '42, "10 minutes ago", 14:05:30 or 2030-05-02T14:05:30Z'

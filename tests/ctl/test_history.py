@@ -331,10 +331,15 @@ def test_time_in_the_zone_of_a_browser_is_exact_or_refused(text: str, utc: str) 
             parse_moment(text, now, zone)
 
 
-@pytest.mark.parametrize("text", ["2026-12-29 14.05", "2026-12-29-14-05", "14:05.30", "2026-12-29 1405"])
+@pytest.mark.parametrize("text", ["2026-12-29 14.05", "2026-12-29-14-05", "14:05.30", "2026-12-29 1405", "1:05+0299"])
 def test_time_that_could_be_misread_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="write it like"):
         parse_moment(text)
+
+
+@pytest.mark.parametrize("text", ["3:05:30.5 +0300", "2026-12-29 3:05:30,5 +03:00", "2026-12-29T0:05:30.500 Z"])
+def test_time_can_have_a_short_hour_and_a_space_before_its_zone(text: str) -> None:
+    assert parse_moment(text, datetime.fromisoformat("2026-12-29 09:00Z")).timestamp() == 1798502730.5
 
 
 def test_undo_above_all_limits_is_interrupted_and_repeated(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
