@@ -14,9 +14,11 @@ import pytest
 from clusters import START_S, put_until_acknowledged, wait_until
 from command_line import ctl
 from flag_nodes import ACTD, READY, FlagNode, etcdctl, http_get
+from memory_faults import set_bit_after
 from test_never_empty import Member, start
 
 from actd import ActdError, Client
+from actd.errors import WatchCompacted
 from config.cluster import StorageConfig
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc import records
@@ -411,6 +413,22 @@ def test_only_member_stops_at_a_changed_row_and_its_store_can_be_saved(tmp_path:
         (member.data / "store" / "DIFFERS").unlink()  # as if no scrub had found it yet
         assert b"--unchecked" in subprocess.run(save, capture_output=True, check=False).stderr
         subprocess.run([*save, "--unchecked"], capture_output=True, check=True)
+
+
+@pytest.mark.long
+def test_row_that_changes_in_memory_ends_watches_and_is_replayed(tmp_path: Path) -> None:
+    with cluster(tmp_path, "--snapshot-count=100000") as members, Client(f"http://{members[0].endpoint}") as client:
+        client.put("account", "balance=100")
+        with client.watch("account") as events:
+            set_bit_after(rb"kaccount\x01.{8}", members[0].actors()["applier"].pid)
+            with suppress(ActdError):
+                assert client.get("account").value == b"balance=100"
+            with pytest.raises(WatchCompacted):
+                next(events)
+        assert "memory_damaged" in members[0].log
+        assert client.get("account").value == b"balance=100"
+        wait_until(lambda: "actd_store_undecided 1" in metrics(members[0]), START_S)
+        assert "repair_needed" not in members[0].log
 
 
 def outvote_with_changed_rows(members: list[Member], *, also: bytes) -> None:
