@@ -32,6 +32,7 @@ from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.wal.end import END_FILE
 from storage.wal.reader import Replay
 
+CHANGED_ROWS: Final = "the store's checksum shows that a row has changed or is lost"
 REMEDY: Final = "Take another member's, or save it as it is with --unchecked"
 
 app = Command("snapshot", __doc__)
@@ -70,14 +71,14 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True, may_dif
             # The store is flushed rarely: after a crash the latest writes are only in the log.
             for entry in log.behind_mark() if log else ():
                 store.apply(entry)
-            if not may_differ and _has_changed_rows(store):
-                raise Corruption(f"{directory}: the store's checksum shows that a row has changed or is lost. {REMEDY}")
+            if not may_differ and has_changed_rows(store):
+                raise Corruption(f"{directory}: {CHANGED_ROWS}. {REMEDY}")
             write_snapshot(engine, work, file, commit)
     return store.revision
 
 
-def _has_changed_rows(store: MvccStore) -> bool:
-    """A restore would give them a new checksum."""
+def has_changed_rows(store: MvccStore) -> bool:
+    """Return whether the rows do not fit the store's checksum. What leaves a store would get a new one."""
     state = store.state()
     with suppress(StoreDamaged):  # if the file does not need that block, it can be the only way to save the keys
         return state.is_checksum_whole and rows_checksum(store.engine) != state.checksum

@@ -21,7 +21,7 @@ from actd.endpoints import default_directory
 from actors.supervisor.data_dir import IDENTITY_FILE, LOCK_FILE
 from commands.command import Command
 from commands.local_node import DataDir, member_directory
-from commands.snapshot import copy_store, whole_log
+from commands.snapshot import CHANGED_ROWS, copy_store, has_changed_rows, whole_log
 from config.cluster import StorageConfig
 from protocol.documents.history import V2_LEASE
 from protocol.entries import Entry, EntryKind, time_of
@@ -51,6 +51,10 @@ _WRITING: Final = (EntryKind.COMMANDS, EntryKind.LEASE_UPKEEP)
 _USE_ALL: Final = "With --all you get all its keys, and `actdctl import --dry-run` counts those that differ"
 
 
+class _LogEndsEarly(StartRefused):
+    """The store shows that there were later entries, so the log cannot stand in for it."""
+
+
 def export_writes(
     folder: Path, file: Path, after: int, *, uses_log: bool = True, skips: bool = False
 ) -> tuple[int, int, list[str]]:
@@ -73,6 +77,8 @@ def export_writes(
     log = whole_log(folder) if uses_log else None
     try:
         return _export(folder, file, after, log, uses_store=True, skips=skips)
+    except _LogEndsEarly:
+        raise
     except (NodeError, OSError) as error:
         # A log that was never cut has everything, whatever is wrong with the store.
         if log is not None and log.entries and log.entries[0].index == 1:
@@ -84,7 +90,7 @@ def export_writes(
             ) from error
         if not isinstance(error, Corruption):
             raise
-        remedy = "`actd inspect db` may show more" if skips else "With --readable you get keys that can still be read"
+        remedy = "`actd inspect db` may show more" if skips else "With --readable you get what can be read, unchecked"
         raise StartRefused(f"{folder}: {error}. {remedy}") from error
 
 
@@ -102,6 +108,8 @@ def _export(
             else:
                 store = MvccStore(engine, ClusterId(0), NO_MEMBER)
                 shared = _replay(store, log, after) if log is not None else 0
+                if has_changed_rows(store):
+                    raise Corruption(CHANGED_ROWS)
                 revision, rights = store.revision, _rights(store.auth)
                 changes = _changes(engine, shared) if after else _all_keys(engine)
             counts = _write(work / "export", engine, revision, changes)
@@ -113,7 +121,12 @@ def _replay(store: MvccStore, log: Replay, after: int) -> int:
     """Apply the rest of the log, and return the revision that the store had at the index `after`."""
     first = log.entries[0].index if log.entries else log.last_index + 1
     is_other = any(each.index == store.applied and each.term != store.term for each in log.entries)
-    if is_other or not first - 1 <= store.applied <= log.last_index:
+    if store.applied > log.last_index:
+        raise _LogEndsEarly(
+            f"the old log ends at entry {log.last_index}, and the store has applied {store.applied}. With "
+            "--without-log you get all keys of the store"
+        )
+    if is_other or store.applied < first - 1:
         raise Corruption("store and log do not belong together")
     shared = _earlier_revision(store, log.entries, after) if 0 < after < store.applied else store.revision
     with progress("entries", len(log.entries)) as show:
@@ -246,7 +259,8 @@ def export(
         bool, typer.Option("--without-log", help="all keys of the store alone, which can lack the last writes")
     ] = False,
     readable: Annotated[
-        bool, typer.Option("--readable", help="as --without-log, but no keys in or between damaged blocks")
+        bool,
+        typer.Option("--readable", help="as --without-log, but unchecked, and no keys in or between damaged blocks"),
     ] = False,
 ) -> None:
     """Save the keys that those writes have put or deleted, with their last values, for `actdctl import`."""
@@ -268,7 +282,7 @@ def export(
     if without_log:
         typer.echo("That is the store without its log, so the last writes can be missing.")
     if not after:
-        which = "its keys except those in or between damaged blocks" if readable else "all its keys"
+        which = "its keys, unchecked, except those in or between damaged blocks" if readable else "all its keys"
         typer.echo(
             f"These are {which}, changed or not, and none of its deletions. An import "
             "also brings back the keys that the cluster has deleted since, so choose the lines first."

@@ -20,9 +20,12 @@ from protocol.entries import Entry, EntryKind, HardState, LogMark, with_time
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.v2 import V2Action, V2Command, encode_v2_command
+from protocol.versions import V0_4
+from raft.configuration import Configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import MARK_FILE, Unshared, move_aside
+from storage.mvcc.checksum import rows_checksum
 from storage.mvcc.store import MvccStore
 from storage.wal.writer import Wal, WalOwner
 
@@ -36,8 +39,10 @@ ALL = {"changed": "2", "cut": "0", "new": LARGE, "old": "1"}
 def entry(index: int, write: str, unix_ms: int) -> Entry:
     """Return the entry for `key=value`, the deletion `key`, the compaction `@revision`, or the new `+role`.
 
-    A `/key=value` is one of v2 with a time to live.
+    A `/key=value` is one of v2 with a time to live, and `^` is the rise to cluster version 0.4.
     """
+    if write == "^":
+        return Entry(Term(1), Index(index), EntryKind.CONFIGURATION, Configuration((1,), version=V0_4).encode())
     key, _, value = write.encode().partition(b"=")
     if write.startswith("@"):
         command = [CommandKind.COMPACT, rpc.CompactionRequest(revision=int(write[1:])).SerializeToString()]
@@ -180,6 +185,27 @@ def test_store_of_another_history_is_not_continued_with_the_log(tmp_path: Path) 
         MvccStore(engine, ClusterId(1), NO_MEMBER).apply(entry(3, "other=1", 1003)._replace(term=Term(9)))
         engine.flush()
     assert "do not belong together" in refusal(folder, "--all")
+
+
+@pytest.mark.parametrize("cut", [0, 1])
+def test_log_that_ends_before_its_store_does_not_stand_in_for_it(tmp_path: Path, cut: int) -> None:
+    folder = old_data(tmp_path, 6, cut=cut, writes=WRITES[:6])
+    with closing(RocksEngine(folder, "store", StorageConfig())) as engine:
+        MvccStore(engine, ClusterId(1), NO_MEMBER).apply(entry(7, "late=1", 1007))
+    assert all("--without-log" in refusal(folder, *flags) for flags in ((), ("--all",)))
+    assert "late" in exported(folder, "--without-log")
+
+
+@pytest.mark.parametrize("cut", [0, 1])
+def test_changed_row_is_replaced_from_a_whole_log_or_refused(tmp_path: Path, cut: int) -> None:
+    folder = old_data(tmp_path, 3, cut=cut, after=2, writes=("cut=0", "^", "account=balance=100"))
+    with closing(RocksEngine(folder, "store", StorageConfig())) as engine:
+        store = MvccStore(engine, ClusterId(1), NO_MEMBER)
+        store.complete_checksum(rows_checksum(engine) - store.state().checksum)
+        engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(b"A", b"z")])
+    assert "checksum" in refusal(folder, "--without-log")
+    assert exported(folder, "--readable")["account"] == "balance=900"
+    assert "checksum" in refusal(folder) if cut else exported(folder) == {"account": "balance=100"}
 
 
 def test_compaction_that_only_the_log_has_hides_no_deletion(tmp_path: Path) -> None:
