@@ -19,7 +19,6 @@ from commands.local_node import DataDir, Node, States, connected, table_of
 from config.flags.translation import parse_initial_cluster
 from protocol.damage import LOST_DISK, Damage
 from protocol.errors import ConfigError, NodeError
-from protocol.messages.peer import DamagedLogState
 from protocol.messages.recovery import Circumstances, MoveMember, RecoverCluster, UseAddresses
 from protocol.types import NO_MEMBER, NO_STORE, MemberId
 from protocol.urls import Address, parse_url
@@ -34,6 +33,7 @@ from raft.recovery import (
     moved_urls,
     named_urls,
     newest,
+    store_rank,
     uncounted,
 )
 
@@ -217,7 +217,7 @@ def has_restarted(node: Node, plan: Restart, planned: States, states: States) ->
         return True
     if state.last != plan.last or any(each.leader != NO_MEMBER for each in states.values()):
         raise RecoveryRefused(CHANGED)
-    if isinstance(state, DamagedLogState) and not isinstance(planned[plan.survivor], DamagedLogState):
+    if store_rank(state) < store_rank(planned[plan.survivor]):
         raise RecoveryRefused(
             f"{state.name} has found damage in its store (see its log), and nothing was done; run the command again"
         )

@@ -53,9 +53,9 @@ def newest(states: Collection[LogState]) -> LogState:
     Then a voter goes first, because the store of a learner can be a copy that is not verified.
     """
 
-    def rank(state: LogState) -> tuple[LogPosition, bool, bool, int, int]:
+    def rank(state: LogState) -> tuple[LogPosition, int, bool, int, int]:
         is_voter = configuration_of(state).is_voter(state.member)
-        return state.last, not isinstance(state, DamagedLogState), is_voter, state.commit, -state.member
+        return state.last, store_rank(state), is_voter, state.commit, -state.member
 
     return max(states, key=rank)
 
@@ -170,11 +170,22 @@ def make_plan(asker: MemberId, states: dict[MemberId, LogState], *, has_plan: bo
         raise RecoveryRefused("no member that answers has data; run this on one that has, or restore a backup")
     if best.member not in members:
         raise RecoveryRefused(f"{best.name} has the newest log, but was being removed; stop it, and try again")
-    whole = [each for each in states.values() if not isinstance(each, DamagedLogState) and each.last.index]
-    if isinstance(best, DamagedLogState) and whole:
-        raise RecoveryRefused(
-            f"{best.name} has the newest log, but a damaged store, which would replace the whole one of "
-            f"{newest(whole).name}. Stop {best.name}, and try again. The entries after {newest(whole).last.index} are "
-            "then only in its directory"
-        )
+    _check_store(best, states.values())
     return Restart(best.member, best.last, frozenset(members) - {best.member}, frozenset(states))
+
+
+def store_rank(state: LogState) -> int:
+    """Return 2 for a whole store, 1 for a damaged one, and 0 for none."""
+    return int(state.has_store) if isinstance(state, DamagedLogState) else 2
+
+
+def _check_store(best: LogState, states: Collection[LogState]) -> None:
+    """Raise `RecoveryRefused` if the member with the newest log has no store, or another one has a better one."""
+    if better := [each for each in states if store_rank(each) > store_rank(best) and each.last.index]:
+        raise RecoveryRefused(
+            f"{best.name} has the newest log, but a damaged store, which would replace the better one of "
+            f"{newest(better).name}. Stop {best.name}, and try again. The entries after {newest(better).last.index} "
+            "are then only in its directory"
+        )
+    if not store_rank(best):
+        raise RecoveryRefused("no member that answers can use its store; start one that can, or restore a backup")

@@ -6,6 +6,7 @@ Invariant: until the operator has confirmed a plan, no member uses another addre
 """
 
 from dataclasses import replace
+from functools import partial
 
 from actors.raft.backup import BackupFeed
 from actors.raft.effects import ActorEffects
@@ -164,8 +165,9 @@ class Recovery:
         if isinstance(message, peer.LogState):
             self._actor.emit(SendOperator(message))
             return
-        if core.lacks_store:
-            return  # its log alone is no state to continue with
+        is_damaged = self._is_damaged() and core.version >= V0_4
+        if core.lacks_store and not is_damaged:
+            return  # it cannot say that its log alone is no state to continue with
         members = core.configuration.members
         if isinstance(message, peer.RequestLogState):
             is_restart = message.number == peer.RESTART_NUMBER
@@ -180,8 +182,7 @@ class Recovery:
                 self._addresses.on_planned(core, message.peer_urls)
         elif self._may_continue(core, message):
             self._continue_alone(core, sender, now)
-        is_damaged = self._is_damaged() and core.version >= V0_4
-        state = (peer.DamagedLogState if is_damaged else peer.LogState)(
+        state = (partial(peer.DamagedLogState, has_store=not core.lacks_store) if is_damaged else peer.LogState)(
             number=message.number,
             member=core.member,
             name=self._actor.identity.name,
@@ -205,6 +206,8 @@ class Recovery:
         After damage it waits for a new plan, which knows of that. Version 0.3 could not tell the command.
         """
         if core.leader != NO_MEMBER or core.log.last != request.last or core.member not in core.configuration.members:
+            return False
+        if core.lacks_store:
             return False
         if request.number in self._is_scrubbed:
             return self._is_scrubbed[request.number]

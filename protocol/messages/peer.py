@@ -426,6 +426,9 @@ class LogState(Message):
 class DamagedLogState(LogState):
     """The `LogState` of a member that has found damage in its store."""
 
+    has_store: bool = True
+    """It still applies entries. Otherwise it only votes, and cannot continue alone."""
+
 
 class ContinueAlone(Message):
     """Remove all other members, if there is still no leader and the log still ends at `last`; answer `LogState`."""

@@ -6,10 +6,10 @@ import pytest
 from test_peer_admission import bound_driver, raft_of
 from test_raft import N1, N2, N3, STORES, RaftDriver
 
-from protocol.damage import Damage, Departure, outlasts_restart
+from protocol.damage import Damage, Departure, StoreDamage, outlasts_restart
 from protocol.entries import Entry, EntryKind, LogPosition
 from protocol.messages import peer
-from protocol.messages.raft_applier import ScrubStore, StoreScrubbed
+from protocol.messages.raft_applier import ScrubStore, StoreDamageFound, StoreScrubbed
 from protocol.messages.recovery import ChooseTimeline
 from protocol.timeline import TimelineId
 from protocol.types import NO_MEMBER, Index, MemberId, Term
@@ -139,6 +139,18 @@ def test_survivor_continues_after_one_scrub_for_two_commands_unless_that_fails(*
     driver.turn(StoreScrubbed(has_failed=has_failed))
     driver.turn(request, sender=N2)
     assert (raft_of(driver).log.last == entry.position) == bool(driver.to_peers(peer.DamagedLogState)) == has_failed
+
+
+def test_survivor_that_loses_its_store_in_the_scrub_says_so_and_is_in_no_plan() -> None:
+    driver, table = RaftDriver(), replace(raft_of(bound_driver()).configuration, version=V0_4)
+    entry = Entry(Term(1), Index(1), EntryKind.CONFIGURATION, table.encode())
+    driver.open((entry,), term=Term(1), commit=Index(1), applied=Index(1))
+    driver.turn(StoreDamageFound(damage=StoreDamage(Damage.DIFFERS, "", is_usable=False, may_repair=True)))
+    driver.turn(peer.ContinueAlone(number=1, last=entry.position), sender=N2)
+    [(_, state)] = driver.to_peers(peer.DamagedLogState)
+    assert (state.last, state.has_store) == (entry.position, False)
+    with pytest.raises(RecoveryRefused, match="can use its store"):
+        make_plan(N1, {N1: state})
 
 
 def moved_with_logs(*logs: tuple[int, int, int]) -> dict[MemberId, peer.LogState]:
