@@ -630,9 +630,8 @@ def _alarms(reading: Reading) -> Iterator[Finding]:
         yield _dispute(reading, max(disputes, key=len))
     elif "CORRUPT" in reading.alarms:
         evidence = "The alarm CORRUPT is active, usually because of a faulty disk."
-        remedy = (
-            "If the alarm names a member, start that once with repairs on, or replace it. Run these at another one:"
-        )
+        remedy = "If it names no member, a repair has ended the difference: only disarm it, and the stores are "
+        remedy += "compared again. Otherwise start that member once with repairs on, or replace it. At another one:"
         steps = ("actdctl alarm list", "actdctl member remove ID", "actdctl alarm disarm")
         yield Finding("corrupt", "bad", "The data of a member differs", evidence, remedy, steps)
 
