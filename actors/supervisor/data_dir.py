@@ -566,6 +566,8 @@ class DataDirectory:
             kept = story.kept or (new_folder(disk) if log else "")
             if log and not os.path.lexists(link := self.path / kept / WAL_DIR):
                 link.symlink_to(log)  # the comparison with the copy can still mark that folder
+            if not (log or exists(self.path / story.kept / WAL_DIR)):
+                self._mark_left_log()
             if story.kept and exists(self.path / IDENTITY_FILE):
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
@@ -609,6 +611,19 @@ class DataDirectory:
                     is_ours = not latest.timelines or may_be_same(latest.timelines[-1].id, joined.timeline)
                     return is_ours and all(each.member != owner for each in joined.founding.initial_members)
         return False
+
+    def _mark_left_log(self) -> None:
+        """Tell a person of a log in `wal_dir` that was written at this node's address, and that no repair has moved."""
+        log, disk = self._log_parent / WAL_DIR, PosixDisk(self.path)
+        with suppress(UnsupportedVersion):
+            found = self.read_log(log)
+            owner = found.configuration.members.get(found.member) if found else None
+            if owner is not None and not set(owner.peer_urls).isdisjoint(self._own_urls):
+                reason = f"{log} is an earlier log of this address, and stays there"
+                link = self.path / mark_folder(disk, DATA, Unshared(0, 0, int(time.time()), reason)) / WAL_DIR
+                link.unlink(missing_ok=True)
+                link.symlink_to(log.resolve())
+                PosixDisk(link.parent).sync_dir(".")
 
     def _create_log(self) -> None:
         """Create the log before the first incarnation, so that a missing log is a lost one from then on."""

@@ -351,8 +351,8 @@ class Repair:
         damage, has_others = self.damaged.damage, self._voters != voters
         if is_named(self._timeline):
             return has_others and damage in (Damage.OUTDATED, Damage.REMOVED)
-        # At cluster version 0.3 nothing compares its log with that of a recovery.
-        has_data = self._old_store != NO_STORE or self.predates_timelines
+        # At cluster version 0.3, or without the file of its timeline, nothing compares its log with that of a recovery.
+        has_data = self._old_store != NO_STORE or self.predates_timelines or damage is not Damage.EMPTY
         return has_data and (has_others or damage is Damage.REMOVED)
 
     def _add_contacts(self, urls: Iterable[str]) -> None:

@@ -140,6 +140,15 @@ def test_older_data_is_marked_if_it_knows_other_voters_or_no_timeline(
     assert damaged.unshared_after == (0 if (damage, timeline) == (Damage.REMOVED, NO_TIMELINE) else after)
 
 
+@pytest.mark.parametrize(("damage", "after"), [(Damage.LOG, 0), (Damage.EMPTY, None)])
+def test_data_without_identity_and_timeline_is_marked(damage: Damage, after: int | None) -> None:
+    views, damaged = raft_of(bound_driver()).configuration.views(), Damaged(damage, "")
+    repair = Repair(damaged, (N1, StoreId(0)), StoreId(3), (), (), (ClusterId(1), NO_TIMELINE))
+    reply = peer.RepairReply(store=StoreId(3), verdict="replaced", reason="", ticket=b"", members=views)
+    repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1), reply)
+    assert damaged.unshared_after == after
+
+
 def test_snapshot_that_knows_nothing_of_a_committed_member_is_refused() -> None:
     driver = bound_driver()
     core = raft_of(driver)

@@ -27,7 +27,7 @@ from protocol.sightings import Run, Sighting, Sightings
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
-from raft.configuration import Configuration
+from raft.configuration import Configuration, MemberRecord
 from storage.engine.disk import Disk, PosixDisk, read_file, write_file
 from storage.kept_data import (
     COMPARED_FILE,
@@ -313,12 +313,16 @@ def test_copy_with_a_log_of_its_own_leaves_that_in_wal_dir_alone(tmp_path: Path)
     assert (originals.stat().st_ino, own.is_symlink(), [*(tmp_path / "ssd").rglob("damaged.*")]) == (before, False, [])
 
 
-@pytest.mark.parametrize("whose", ["own", "a fork's", "another member's"])
+@pytest.mark.parametrize("whose", ["own", "a fork's", "another member's", "own, before a recovery"])
 def test_emptied_directory_moves_only_its_own_log(tmp_path: Path, whose: str) -> None:
     with closing(opened(tmp_path)) as directory:
         directory.open()
         owner = WalOwner(directory.founding.cluster, directory.member, directory.store)
-    logged = Configuration((1,), version=V0_4).branched(Origin.FORK, LOG_START, Index(0), 1 << 40, 0)
+    urls = config().founding().initial_members[0].peer_urls if whose.startswith("own") else ("http://other:2380",)
+    table = Configuration(
+        (owner.member,), members={owner.member: MemberRecord("n", urls, (), owner.store)}, version=V0_4
+    )
+    logged = table.branched(Origin.FORK, LOG_START, Index(0), 1 << 40, 0)
     with closing(Wal.open(PosixDisk(tmp_path / "data"), owner, 1 << 20)) as wal:
         wal.append(
             HardState(Term(1), NO_MEMBER, Index(1)),
@@ -330,7 +334,7 @@ def test_emptied_directory_moves_only_its_own_log(tmp_path: Path, whose: str) ->
     members = tuple(
         each._replace(member=each.member + (whose != "another member's")) for each in founding.initial_members
     )
-    timeline = TimelineId(1 << 50) if whose == "a fork's" else logged.lineage[-1].id
+    timeline = TimelineId(1 << 50) if whose in ("a fork's", "own, before a recovery") else logged.lineage[-1].id
     repair.joined = JoinedCluster(InitialCluster(founding.cluster, members), members[0].member, timeline)
     is_own = whose == "own"
     with closing(opened(tmp_path)) as directory:
@@ -339,6 +343,7 @@ def test_emptied_directory_moves_only_its_own_log(tmp_path: Path, whose: str) ->
     moved = [each.name for each in (tmp_path / "ssd").rglob("damaged.*")]
     assert (moved, (tmp_path / "data" / "wal").is_symlink()) == (["damaged.1"] if is_own else [], is_own)
     assert (tmp_path / "data" / "damaged.1" / LOGGED_FILE).exists() == is_own
+    assert unshared_folders(PosixDisk(tmp_path / "data")) == ["damaged.1"] * (whose == "own, before a recovery")
 
 
 def test_missing_log_in_wal_dir_counts_as_a_lost_disk(tmp_path: Path) -> None:
