@@ -483,7 +483,7 @@ class ApplierActor:
     # --- a damaged store -------------------------------------------------------------------------
 
     def _on_memory_fault(self, reason: str) -> list[Effect]:
-        """No file has that row or any later one, so a replay of the log makes the store right."""
+        """RocksDB writes no such row to a file, so a new engine and a replay of the log have the right one."""
         self._stopped = True
         return [self._damage.note_memory_fault(reason), Halt(f"the store is opened again: {reason}", failed=True)]
 

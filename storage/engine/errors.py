@@ -40,5 +40,5 @@ def is_of_disk(error: Exception) -> bool:
 
 
 def is_of_memory(reason: str) -> bool:
-    """Return whether the text of an error names a row that has changed before it was written to a file."""
-    return "Corrupted memtable entry" in reason
+    """Return whether the text of an error names a row that has changed in a memtable or in the block cache."""
+    return "Corrupted memtable entry" in reason or "per key-value checksum" in reason

@@ -15,7 +15,7 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 
 from config.cluster import StorageConfig
-from protocol.errors import DiskFailed
+from protocol.errors import StoreDamaged
 from storage.engine import checkpoint, rocksdb
 from storage.engine.engine import delete_rows
 from storage.engine.rocksdb import RocksEngine
@@ -131,7 +131,7 @@ def test_checkpoint_fails_if_the_store_cannot_be_flushed(tmp_path: Path) -> None
     engine = RocksEngine(tmp_path, "store", CONFIG)
     engine.write([(b"a", b"1")])
     (tmp_path / "store").rename(tmp_path / "gone")
-    with pytest.raises(DiskFailed, match="cannot be flushed"):
+    with pytest.raises(StoreDamaged, match="No such file"):
         engine.checkpoint("copy")()
 
 

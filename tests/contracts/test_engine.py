@@ -16,7 +16,7 @@ from config.cluster import StorageConfig
 from protocol.errors import DiskFailed, StoreDamaged
 from storage.engine.disk import PosixDisk
 from storage.engine.engine import PROGRESS_ROWS, Engine, delete_rows
-from storage.engine.errors import classifying
+from storage.engine.errors import classifying, is_of_memory
 from storage.engine.rocksdb import RocksEngine
 from storage.scrub import scrub_slices
 from testing.simulator.storage.memory_engine import SimEngine
@@ -270,9 +270,10 @@ def test_every_read_of_a_damaged_block_calls_for_a_repair(tmp_path: Path) -> Non
 
 
 def test_scrub_without_its_options_reports_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("storage.engine.rocksdb._SCRUB_OPTIONS", tmp_path / "missing")
-    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as store, pytest.raises(DiskFailed, match="install"):
-        store.scan_for_damage()
+    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as store:
+        monkeypatch.setattr("storage.engine.rocksdb._OPTIONS", tmp_path / "missing")
+        with pytest.raises(DiskFailed, match="install"):
+            store.scan_for_damage()
 
 
 def test_scrub_finds_a_flipped_bit_wherever_a_table_needs_it(tmp_path: Path) -> None:
@@ -336,3 +337,18 @@ def test_row_that_changes_in_memory_is_damage_and_reaches_no_file(tmp_path: Path
         engine.flush()
     with suppress(StoreDamaged):
         engine.close()
+
+
+@pytest.mark.slow
+def test_row_that_changes_in_the_block_cache_is_a_fault_of_the_memory(tmp_path: Path) -> None:
+    name = os.urandom(8).hex().encode()
+    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as engine:
+        engine.write([(name, b"balance=100")])
+        engine.flush()
+        assert engine.get(name) == b"balance=100"
+        set_bit_after(name + b".{8}balance=")
+        with pytest.raises(StoreDamaged) as raised, classifying(engine):
+            engine.get(name)
+    assert is_of_memory(str(raised.value))
+    with closing(RocksEngine(tmp_path, "store", StorageConfig())) as engine:
+        assert engine.get(name) == b"balance=100"
