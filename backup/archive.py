@@ -400,6 +400,7 @@ class Archive:
             skipped=skipped,
             is_compared=is_compared,
             only_witness=only_witness,
+            has_sure_times=not is_old_version,
         )
         self._put(
             f"{generation.folder}/copies/{point.text}-{now_ms}", manifest.model_dump_json().encode(), names.MANIFEST

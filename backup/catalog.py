@@ -83,6 +83,8 @@ class Manifest(Hashes):
     """Another member's store has agreed. Otherwise it has no weight against members that agree."""
     only_witness: int = 0
     """The member that has made it, if there were other voters, and neither they nor their copies have confirmed it."""
+    has_sure_times: bool = False
+    """It was taken at cluster version 0.4 or later. No earlier time answers a question, or makes anything old."""
 
 
 class About(BaseModel):
@@ -470,6 +472,12 @@ class History:
         """Return whether a doubt can cover a time, because none of its sure points up to then has outlasted all."""
         sure = [point for point in self.points if not point.is_doubtful and target.distance_from(point) >= 0]
         return max([point.doubts for point in sure], default=0) < self.end.doubts
+
+    def may_be_of_0_3(self, target: Target) -> bool:
+        """Return whether a time is not known to follow the rise to cluster version 0.4. Only a replay can tell then."""
+        sure = [copy.taken_ms for copy, manifest in self.manifests.items() if manifest.has_sure_times]
+        has_old = len(sure) < len(self.manifests)
+        return has_old and target.unix_ms is not None and all(target.unix_ms < taken_ms for taken_ms in sure)
 
     def has_begun(self, target: Target) -> bool:
         """Return whether its first copy is not after `target`."""

@@ -9,7 +9,7 @@ from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from backup.catalog import NOWHERE, History, Target
-from backup.names import Measurement, Note, Point
+from backup.names import Measurement, Point
 from protocol.clocks import ClockError
 from protocol.entries import STEP_MS_MAX
 
@@ -46,8 +46,7 @@ def measurements(history: History) -> list[Measurement]:
 def unmeasured(history: History) -> list[Measurement]:
     """Return the files of each epoch that has uploaded writes, and no note. Before the first note, that is 0.3."""
     epochs = {each.at.epoch for each in measurements(history)}
-    is_of_0_3 = not any(isinstance(file, Note) and file.kind in ("about", "clock") for file in history.listed)
-    first = min(epochs, default=history.end.epoch if is_of_0_3 else (0, 0))
+    first = min(epochs, default=(0, 0))
     merged, found = {log.last for log in history.logs if log.level}, []
     for epoch, group in groupby(pairwise(history.points), key=lambda pair: pair[1].epoch):
         pairs = list(group)
@@ -111,13 +110,3 @@ def clock_error_text(history: History, target: Target) -> str:
     """Return which wrong clock can matter for a time, as far as the names tell; "" if none can."""
     found = [] if target.unix_ms is None else misleading(history, target.unix_ms, *_around(history, target.unix_ms))
     return found[0].text if found else ""
-
-
-def clock_warning(history: History, target: Target) -> str:
-    """Return why nothing confirms the clock at a time, as in a backup of release 0.3; "" if a leader has measured."""
-    if target.unix_ms is None:
-        return ""
-    terms = [at.term for at in _around(history, target.unix_ms) if at != NOWHERE]
-    if any(each.at.term <= max(terms, default=each.at.term) for each in measurements(history)):
-        return ""
-    return "no leader has compared its clock with the bucket's then, so --to is right only if that clock was"

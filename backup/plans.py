@@ -11,7 +11,8 @@ or deleted while it ran. So no plan concludes anything from a file's absence:
 - Another cluster can have the same id and URL. So a plan thins out only its own generation. It deletes another one
   only if it descends from that, after the longest `keep_ms` of all, and unless that one has run beside it.
 - A name does not show a flipped bit, so the `substitutes` of a copy are read before it is deleted.
-- A file is old only if both the times of the log and those of the bucket say so.
+- A file is old only if both the times of the log and those of the bucket say so. A copy of cluster version 0.3 never
+  is: it goes when a later one becomes the base.
 """
 
 from collections.abc import Iterator
@@ -77,10 +78,10 @@ class Ages:
         points = [next(same) for _, same in groupby(points, attrgetter("unix_ms"))]
         self._leaps: list[tuple[int, int]] = []
         """The time before each step that is longer than all time since, and its length. It ages nothing."""
-        shows_jumps, steady_ms = own.about is not None and bool(own.about.lineage), 0
+        steady_ms = 0
         for before, after in reversed(list(pairwise(points))):
             step_ms = max(after.unix_ms - before.unix_ms, 0)
-            if (before.term, before.doubts) == (after.term, after.doubts) and (shows_jumps or step_ms <= DAY_MS):
+            if (before.term, before.doubts) == (after.term, after.doubts):
                 steady_ms += step_ms
             elif steady_ms < DAY_MS:
                 self._now_ms -= step_ms
@@ -97,6 +98,8 @@ class Ages:
 
     def of_copy(self, copy: Copy, history: History) -> int:
         """A copy is no older than what precedes it in the log. Its clock and a directory's can have been behind."""
+        if not history.manifests[copy].has_sure_times:
+            return 0
         earlier = [point.unix_ms for point in history.points if point.index <= copy.point.index]
         past = [unix_ms for unix_ms in earlier if unix_ms <= history.end.unix_ms]
         unix_ms = _made_by_ms(max([copy.taken_ms, *past]), copy.point.index, history)

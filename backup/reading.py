@@ -1,6 +1,6 @@
 """Reads an archive on the user's machine, with the user's own credentials and keys."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime
@@ -10,7 +10,7 @@ from typing import Final
 from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, OutOfReach, Target
-from backup.clocks import WrongClock, clock_warning, misleading
+from backup.clocks import WrongClock, misleading
 from backup.names import Point
 from backup.replay import Replay
 from backup.witnesses import is_needed
@@ -100,13 +100,11 @@ def read_range(
     written_end: Sequence[int] = NOWHERE,
     *,
     may_be_rolled_back: bool = False,
-    warn: Callable[[str], object] = str,
 ) -> tuple[int, list[KeyValue]]:
     """Return the revision of a moment, and its pairs from `start` to before `end`. The store needs room in TMPDIR.
 
     Without a `generation`, the moment is one of the past of `timeline`, if that is known (`Catalog.choose_for`).
     With `may_be_rolled_back`, one before a gap is refused. Pairs that expire by v2 have `V2_LEASE`.
-    `warn` is told if nothing confirms the clock.
 
     Raises:
         NodeError: the backup cannot be read, does not have this moment, or shows that the clock was wrong then.
@@ -132,8 +130,6 @@ def read_range(
             if history.generation.began_ms == written_ms and store.applied > last:
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
             check_clock(replay, history, target, Point.of(store.state()), is_for_keys=True)
-            if problem := clock_warning(history, target):
-                warn(problem)
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [_pair(store.engine, record) for record in records]
 

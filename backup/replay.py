@@ -13,12 +13,11 @@ from typing import Any, Final, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed
-from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, StoreFile, Target
+from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, OutOfReach, StoreFile, Target, point_text
 from backup.clocks import misleading
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
 from protocol.commands import CommandKind, Origin, decode_kinds_and_bodies, encode_batch
 from protocol.entries import (
-    STEP_MS_MAX,
     Entry,
     EntryKind,
     MemberHash,
@@ -48,7 +47,7 @@ from storage.mvcc.records import (
     StoreState,
     unpack_state,
 )
-from storage.mvcc.stamps import ASKER_SKEW_MS, OPEN, closed_gap, has_open_gap, is_break, is_in_gap, last_doubt
+from storage.mvcc.stamps import ASKER_SKEW_MS, closed_gap, has_open_gap, is_in_gap, last_doubt
 from storage.mvcc.store import MvccStore
 from storage.skipped_entries import SKIP_END, SKIP_PREFIX
 from storage.source import SOURCE_END, SOURCE_PREFIX
@@ -115,13 +114,8 @@ class Replay:
                     self._advance(store, history, to, can_begin_again=True)
                     if self.checks_revisions:
                         history.check_undisputed(copy, store.applied)
-                    if to.unix_ms is not None and not store.unix_ms and store.revision != copy.point.revision:
-                        raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
-                    if to.unix_ms is not None and store.follows:
-                        raise ArchiveError(
-                            "the cluster was a read-only copy then, whose writes have arrived later than they were "
-                            "made; give a revision"
-                        )
+                    if to.unix_ms is not None:
+                        _check_times(store, copy)
                     if to.revision not in (None, store.revision):
                         raise ArchiveError(
                             f"revision {to.revision} is within one step of the log; use --to {store.revision}"
@@ -301,7 +295,7 @@ class Replay:
 
         If the log is deleted meanwhile and `can_begin_again`, it raises `FileDamaged` if a later copy will do.
         """
-        end, stop = history.end.index, _Stop(store, to, history)
+        end, stop = history.end.index, _Stop(store, to)
         while store.applied < end and not _has_arrived(store, to):
             require_readable(store.version, NEWEST)
             chain = history.logs_after(store.applied)
@@ -316,7 +310,6 @@ class Replay:
                         if part.last.index > store.applied:
                             entries = self._entries(history, log, part, data)
                             if not self._apply(store, history, part, entries, stop):
-                                stop.check_not_ahead(history, log, [each for each, _ in parts[at:]], entries)
                                 return stop.check_agreed(history)
                             self.on_progress(part.size)
             except FileDamaged:  # or it was merged meanwhile
@@ -374,13 +367,11 @@ class Replay:
 class _Stop:
     """Finds the entry before which the restore of a time ends, and whether a restore may end where it is."""
 
-    def __init__(self, store: MvccStore, to: Target, history: History) -> None:
+    def __init__(self, store: MvccStore, to: Target) -> None:
         self._store, self.to = store, to
         self.last_entry: Entry | None = None
         """Of the previous file. The next one can have it too."""
         self._agreed = Point.of(store.state())
-        self._break_until_ms = max((each.taken_ms for each in history.copies if each.point == self._agreed), default=0)
-        """Before cluster version 0.4 a store notes no breaks. One can last from its time to this, as before a copy."""
         self._differing: LogFile | None = None
         self._was_replaced = False
         """Since that file, a member has got another store."""
@@ -411,24 +402,6 @@ class _Stop:
             )
             raise history.refusal(self._agreed, problem)
 
-    def check_not_ahead(self, history: History, log: LogFile, parts: list[LogFile], entries: list[Entry]) -> None:
-        """Raise `ArchiveError` if a time has ended the replay at an entry of version 0.3 that was stamped too late.
-
-        That version notes no doubt, and repeats a time until the clock has passed it. `parts` are the rest of `log`,
-        and the first has the `entries`.
-        """
-        store, part = self._store, parts[0]
-        if self.to.unix_ms is None or store.version >= V0_4:
-            return
-        next_ms = time_of(entries[store.applied + 1 - part.first])
-        ends = (*(each.last for each in parts), *history.points)
-        is_repeated = any(end.unix_ms == next_ms and end.revision > part.last.revision for end in ends)
-        if is_repeated or 0 < (part.uploaded_ms or history.stored_ms[log.name]) < self.to.unix_ms - STEP_MS_MAX:
-            raise ArchiveError(
-                "the cluster's clock was ahead then, by its own later times or the bucket's; give a revision. It is "
-                f"one from {store.revision} to {history.end.revision}"
-            )
-
     def is_before(self, entry: Entry, history: History) -> bool:
         """Return whether the target is before the store's next entry; raise `ArchiveError` if it is not known where."""
         store, wanted_ms, unix_ms = self._store, self.to.unix_ms or 0, time_of(entry) or 0
@@ -436,7 +409,6 @@ class _Stop:
         if is_sure:
             self._sure_revision = store.revision
         if has_doubtful_time(entry) or not wanted_ms < unix_ms <= self.latest_ms:
-            self._break_until_ms = 0 if unix_ms else OPEN if is_break(entry) else self._break_until_ms
             return False
         if self.to.now_ms and unix_ms > self.to.now_ms + ASKER_SKEW_MS:
             raise ArchiveError(
@@ -444,7 +416,6 @@ class _Stop:
             )
         doubt = last_doubt(store.engine) if store.doubts % 2 else None
         is_gap = is_in_gap(store.engine, store.state(), store.revision, wanted_ms)
-        is_gap |= store.version < V0_4 and 0 < store.unix_ms < wanted_ms < self._break_until_ms
         # After doubtful writes, the store is no longer the moment before the gap.
         if is_gap and (is_sure or (doubt and doubt.first > store.revision and has_open_gap(store.engine))):
             raise ArchiveError(
@@ -460,6 +431,24 @@ class _Stop:
             between = f"It is one from {first} to {last}"
             raise ArchiveError(f"the cluster's time was doubtful then; give a revision. {between}")
         return True
+
+
+def _check_times(store: MvccStore, copy: Copy) -> None:
+    """Raise `ArchiveError` if the times of the log do not tell when a store that began as `copy` was the cluster's."""
+    if not store.unix_ms and store.revision != copy.point.revision:
+        raise ArchiveError("the log has no times before cluster version 0.3; give a revision")
+    if store.follows:
+        raise ArchiveError(
+            "the cluster was a read-only copy then, whose writes have arrived later than they were made; give a "
+            "revision"
+        )
+    if store.version < V0_4:
+        found = Point.of(store.state())
+        raise OutOfReach(
+            "no time of cluster version 0.3 is sure, because that notes neither a wrong clock nor a gap. If its times "
+            f"are right, the moment is {point_text(found)}: use --to ",
+            found,
+        )
 
 
 def is_of_copy(found: MemberHash) -> bool:

@@ -24,7 +24,7 @@ from actors.supervisor.data_dir import INCARNATION_EPOCH_S
 from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
-from backup.clocks import clock_error_text, clock_warning, errors_of, measurements, unmeasured, without_note
+from backup.clocks import clock_error_text, errors_of, measurements, unmeasured, without_note
 from backup.gaps import gaps_of
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
@@ -138,10 +138,10 @@ class Source:
         if self.checks_revisions:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
-        if problem := clock_error_text(self._history, self._target):
+        if self._history.may_be_of_0_3(self._target):
+            typer.echo("warning: --to is refused if that is a time of cluster version 0.3", err=True)
+        elif problem := clock_error_text(self._history, self._target):
             typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
-        elif problem := clock_warning(self._history, self._target):
-            typer.echo(f"warning: {problem}", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "

@@ -22,7 +22,7 @@ from actors.feeder.settings import FeederSettings, read_settings
 from actors.feeder.standby import WHICH_IS_RIGHT, BackupFeeds, Delay, ends_of
 from actors.supervisor.data_dir import RESTORING_DIR
 from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
-from backup.clocks import clock_error_text, clock_warning
+from backup.clocks import clock_error_text
 from backup.names import Point
 from backup.reading import check_clock, open_archive, replaying
 from commands.backup import END, Chosen, Identities, Source, fixed_moment, revision_by_clock
@@ -220,15 +220,16 @@ def _check_equal(position: Position, *, force: bool) -> None:
 
 
 def _check_time(feeds: BackupFeeds, to: Target) -> None:
-    """Raise `NodeError` if the log or the bucket shows a wrong clock near that time, and a restore would refuse it."""
+    """Raise `NodeError` if the log or the bucket puts that time in doubt, and a restore would refuse it."""
     history = feeds.history
     problem = clock_error_text(history, to) or "the source has had doubtful times" * history.has_doubts_since(to)
-    if problem := problem or clock_warning(history, to):
+    if problem := problem or "the source has had cluster version 0.3" * history.may_be_of_0_3(to):
         with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work)) as replay:
             try:
                 check_clock(replay, history, to, replay.point_at(history.generation, to), is_for_keys=False)
             except ArchiveError as error:
                 remedy = "use --to here, or `actd restore`, which takes a revision"
+                remedy += f". For this time it says: {error}"
                 raise NodeError(f"{problem}, so that time can mean two moments or none; {remedy}") from error
 
 
@@ -275,9 +276,7 @@ class Promotion:
             kept = {END: "It gets all of that", HERE: "It gets no more"}.get(self._to, kept)
             lines.append(f"The backup ends with {end}, and was last written {age} ago. {kept}.")
             if self._until_ms < math.inf:
-                _check_time(self._feeds, to := Target(unix_ms=int(self._until_ms)))
-                if problem := clock_warning(self._feeds.history, to):
-                    lines.append(f"WARNING: {problem}.")
+                _check_time(self._feeds, Target(unix_ms=int(self._until_ms)))
         return lines + [
             f"Generation {other.generation.began_ms} has writes up to {point_text(other.end)}. They are LOST."
             for other in (self._feeds.histories if self._feeds else ())

@@ -178,7 +178,6 @@ async def _read_backup(
             timeline,
             *written,
             may_be_rolled_back=not (generation or is_trusted),
-            warn=lambda problem: note(f"warning: {problem}"),
         )
     return (KeyValue(**{name: getattr(pair, name) for name in KeyValue.model_fields}) for pair in pairs)
 

@@ -590,6 +590,8 @@ def _setup(reading: Reading) -> Iterator[Finding]:
     cluster, build = reading.newest.cluster_version, reading.newest.build
     if cluster and build and cluster.held and cluster.version != build.newest_version:
         evidence = f"The members can use {build.newest_version}, but the cluster version is held at {cluster.version}."
+        if cluster.version == "0.3" and backup_state(reading):
+            evidence += " Meanwhile the backup grows beyond its `keep`, and restores only to its end or a revision."
         remedy = "If you do not want to go back any more:"
         yield Finding("held_version", "warn", "An upgrade is held", evidence, remedy, ("actdctl upgrade resume",))
 

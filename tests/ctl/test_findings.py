@@ -438,3 +438,10 @@ def test_cluster_in_which_no_voter_works_is_never_well() -> None:
     before = Reading(NOW - 3, (member(1, None),))
     now = Reading(NOW, (member(1, "etcd_server_has_leader 0;etcd_server_is_leader 0"),))
     assert [each.kind for each in diagnose(before, now, lambda _name: None)] == ["no_leader"]
+
+
+@pytest.mark.parametrize("backup", [BACKUP, ""])
+def test_hold_at_version_0_3_says_that_a_backup_grows(backup: str) -> None:
+    members = (member(1, f'actd_cluster_version_info{{version="0.3",held="true"}} 1;{backup}'),)
+    found = diagnose(Reading(NOW - 3, members), Reading(NOW, members), lambda _name: None)
+    assert ["grows" in each.evidence for each in found if each.kind == "held_version"] == [bool(backup)]

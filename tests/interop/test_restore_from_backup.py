@@ -96,6 +96,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Backup:
         store.seconds(1)
         store.alarm(rpc.AlarmRequest.ACTIVATE, rpc.NOSPACE, 1)
         store.log()
+        store.measure(0)
         assert store.store.revision == LAST_REVISION
     return made
 
@@ -406,7 +407,7 @@ def test_nothing_is_read_or_restored_by_a_clock_that_the_bucket_contradicts(tmp_
     assert f"give revision {middle.revision + 15} (entry:" in run(restore.app, url, f"--to={to}", *place, status=2)
     run(restore.app, url, f"--to={middle.revision + 15}", *place)
     archive.delete(*history.notes("clock"))
-    assert "warning: no leader has compared its" in run(restore.app, url, f"--to={to}", f"--snapshot={tmp_path / 'db'}")
+    assert "no leader has" in run(restore.app, url, f"--to={to}", f"--snapshot={tmp_path / 'db'}", status=2)
 
 
 def test_a_range_is_read_at_a_moment_that_the_backup_has_passed(saved: Backup) -> None:

@@ -11,8 +11,10 @@ from backup.replay import finish, store_hash_slices
 from protocol.entries import LOG_START, LogPosition
 from protocol.timeline import Origin, Times, branched
 from protocol.types import Index
+from protocol.versions import NEWEST, V0_4, ClusterVersion, Version
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
+from storage.mvcc.records import VERSION_KEY, pack_cluster_version
 from storage.mvcc.stamps import taken_back
 from testing.simulator.storage.store_driver import CLUSTER, StoreDriver
 
@@ -23,8 +25,12 @@ GENERATION = Generation(CLUSTER, START_MS)
 class Recorder(StoreDriver):
     """Archives its entries on request."""
 
-    def __init__(self, archive: Archive, disk: Disk, open_engine: Callable[[str], Engine]) -> None:
+    def __init__(
+        self, archive: Archive, disk: Disk, open_engine: Callable[[str], Engine], version: Version = NEWEST
+    ) -> None:
         super().__init__(lambda: open_engine("store"))
+        self.store.write_between_entries({VERSION_KEY: pack_cluster_version(ClusterVersion(version, is_held=False))})
+        self.store.version = version
         self.archive, self.disk, self.generation = archive, disk, GENERATION
         self._open_at = open_engine
         self.unix_ms = START_MS
@@ -67,6 +73,7 @@ class Recorder(StoreDriver):
             is_lasting=is_lasting,
             is_fresh=is_fresh,
             taken_back=taken_back(self.store.engine),
+            is_old_version=self.store.version < V0_4,
         )
         return len(list(steps))
 

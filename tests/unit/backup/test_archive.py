@@ -30,6 +30,7 @@ from protocol.entries import EntryKind, GrantedLease, MemberHash, encode_member_
 from protocol.errors import ConfigError, NodeError
 from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
 from protocol.timeline import Origin
+from protocol.versions import NEWEST, Version
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import as_node
@@ -47,9 +48,9 @@ HOUR_MS = 3_600_000
 class World(Recorder):
     """An archive in memory, which begins with a copy of a store with one key."""
 
-    def __init__(self, *recipients: str) -> None:
+    def __init__(self, *recipients: str, version: Version = NEWEST) -> None:
         self.bucket, disk = MemoryBucket(lambda: self.unix_ms or 0), SimDisk(random.Random(1))
-        super().__init__(Archive(self.bucket, recipients), disk, partial(SimEngine, disk))
+        super().__init__(Archive(self.bucket, recipients), disk, partial(SimEngine, disk), version)
         self.seconds(1)
         self.copy()
 
@@ -142,6 +143,7 @@ def test_copy_that_a_verification_has_refuted_is_neither_used_nor_passed_over() 
     world.log()
     right, before, engine = world.hash, Target(index=world.store.applied), world.store.engine
     engine.write([(key, row.replace(b"=100", b"=900")) for key, row in engine.scan(KV, b"s")])
+    world.store.is_checksum_whole = False  # or that would show it
     for number in range(3):
         world.apply(EntryKind.NOOP, b"")
         world.log()

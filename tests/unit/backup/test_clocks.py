@@ -17,7 +17,7 @@ from actors.backup.tasks import Tasks
 from backup.archive import Archive
 from backup.bucket import BucketFailed
 from backup.catalog import NOWHERE, ArchiveError, History, Target
-from backup.clocks import clock_warning, measurements, misleading, unmeasured
+from backup.clocks import measurements, misleading, unmeasured
 from backup.reading import check_clock
 from commands.backup import fixed_moment
 from protocol.documents.status import BackupProgress
@@ -134,7 +134,6 @@ def test_time_is_exact_or_refused_and_refused_only_near_a_wrong_clock(errors_s: 
             assert revision is None
         else:
             assert revision == made[beside[0]][0] or (revision is None and is_near)
-        assert not clock_warning(history, target)
 
 
 def is_refused(world: World, unix_ms: int) -> bool:
@@ -146,8 +145,8 @@ def is_refused(world: World, unix_ms: int) -> bool:
     return True
 
 
-@pytest.mark.parametrize("has_measured", [False, True], ids=["release 0.3", "later"])
-def test_term_without_a_measurement_is_refused_and_only_an_older_backup_is_a_warning(*, has_measured: bool) -> None:
+@pytest.mark.parametrize("has_measured", [False, True])
+def test_term_without_a_measurement_is_refused(*, has_measured: bool) -> None:
     world = World()
     world.seconds(1)
     if has_measured:
@@ -156,8 +155,7 @@ def test_term_without_a_measurement_is_refused_and_only_an_older_backup_is_a_war
     world.term += 1
     world.seconds(3)
     times = [world.unix_ms - back for back in (4500, 1500)]
-    assert [is_refused(world, each) for each in times] == [False, has_measured]
-    assert [bool(clock_warning(world.history(), Target(unix_ms=each))) for each in times] == [not has_measured] * 2
+    assert [is_refused(world, each) for each in times] == [not has_measured, True]
 
 
 def test_first_measurement_also_counts_before_its_generation() -> None:

@@ -38,6 +38,7 @@ from protocol.messages.raft_backup import (
 )
 from protocol.timeline import Origin
 from protocol.types import Index, MemberId, Millis, Term
+from protocol.versions import V0_3
 from storage.mvcc.records import KV, LOG, STATE_KEY, pack_state
 from storage.snapshot_dirs import snapshot_path
 from testing.simulator.storage.faulty_bucket import MemoryBucket
@@ -60,7 +61,7 @@ class Leader:
     ) -> None:
         disk, bucket = SimDisk(random.Random(1)), MemoryBucket()
         self.bucket, open_engine = bucket, partial(SimEngine, disk)
-        self.store = store = Recorder(Archive(bucket), disk, open_engine)
+        self.store = store = Recorder(Archive(bucket), disk, open_engine, V0_3)
         store.seconds(1)
         store.copy()
         store.seconds(1)

@@ -34,7 +34,7 @@ class Story:
     """Writes a second apart, with the true time of each revision."""
 
     def __init__(self, *, is_upgraded: bool = False) -> None:
-        self.world = World()
+        self.world = World(version=V0_3)
         self.true_ms, self.world.unix_ms = self.world.unix_ms, None
         self.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
         if not is_upgraded:
@@ -64,6 +64,7 @@ class Story:
     def answers(self, unix_ms: int) -> tuple[tuple[int, int], tuple[int, int] | None]:
         """Return the bounds of the store, and those of the backup if it names any."""
         world = self.world
+        world.measure(0)
         live = revisions_at(world.store.engine, world.store.state(), unix_ms, self.true_ms)
         try:
             return live, (world.restore(unix_ms=unix_ms, now_ms=self.true_ms).revision,) * 2
@@ -344,6 +345,7 @@ def test_a_doubt_within_one_file_reaches_back_a_day_until_a_copy_tells_how_far()
     world.log()
     world.copy()
     assert (world.history().hides_doubt, world.restore(unix_ms=story.made_ms[3] + 500).revision) == (False, 3)
+    world.measure(0)
     with pytest.raises(ArchiveError, match=f"from {live[0]} to"):
         world.restore(unix_ms=story.made_ms[8])
 

@@ -1,4 +1,4 @@
-"""A time for which writes may be missing is refused, also at cluster version 0.3; `actd backup list` shows why."""
+"""A time for which writes may be missing is refused, as is each of cluster version 0.3; `backup list` shows why."""
 
 import json
 from unittest import mock
@@ -8,7 +8,7 @@ from test_archive import HOUR_MS, World
 
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
-from backup.catalog import ArchiveError
+from backup.catalog import ArchiveError, OutOfReach
 from commands.backup import list_generations
 from protocol.commands import EMPTY_BATCH
 from protocol.documents.history import Time
@@ -32,7 +32,7 @@ def rise(world: World, version: Version) -> None:
 
 def world_at(version: Version) -> World:
     """Return a world with revision 4."""
-    rise(world := World(), version)
+    rise(world := World(version=V0_3), version)
     world.seconds(2)
     return world
 
@@ -66,39 +66,38 @@ def test_store_refuses_a_time_of_a_rollback_at_version_0_3(*, has_written: bool,
         in_store(world, lost_ms)
 
 
-@pytest.mark.parametrize("is_copied", [False, True])
-def test_restore_refuses_only_the_times_around_a_start_at_version_0_3(*, is_copied: bool) -> None:
+@pytest.mark.parametrize("has_risen", [False, True])
+def test_restore_refuses_each_time_of_version_0_3_and_names_its_moment(*, has_risen: bool) -> None:
     world = world_at(V0_3)
-    last_ms, lost_ms = world.now_ms, restart(world)
-    if is_copied:  # then the replay does not pass the start
-        world.copy()
-    world.seconds(2)
+    world.measure(0)
+    moments = [log.last for log in world.seconds(2)]
+    world.copy()
+    moments += [log.last for log in world.seconds(2)][:1]
+    if has_risen:
+        rise(world, V0_4)
+        world.seconds(2)
+        assert world.restore(unix_ms=world.now_ms - 500).revision == world.store.revision - 1
+    for point in moments:
+        with pytest.raises(OutOfReach, match=f"cluster version 0.3.* --to entry:{point.index}$") as refused:
+            world.restore(unix_ms=point.unix_ms + 500)
+        assert str(refused.value.for_keys).endswith(f"--to {point.revision}")
+        assert world.restore(index=point.index).revision == world.restore(revision=point.revision).revision
+    assert world.restore().revision == world.store.revision
+
+
+def test_moments_of_version_0_3_stay_until_a_later_copy_is_older_than_keep() -> None:
+    def oldest_after(hours: int) -> int:
+        for _ in range(hours):
+            world.seconds(1, HOUR_MS)
+            world.copy()
+            world.tidy(5 * HOUR_MS)
+        return world.history().spans[0].first.revision
+
+    world = world_at(V0_3)
+    assert oldest_after(40) == 2
+    last_old = world.store.revision
     rise(world, V0_4)
-    world.seconds(1)
-    with pytest.raises(ArchiveError, match=r"in a gap of the log.*\(revision 4\)"):
-        world.restore(unix_ms=lost_ms)
-    assert [world.restore(unix_ms=each).revision for each in (last_ms - 1, last_ms, world.now_ms - 1500)] == [3, 4, 5]
-
-
-@pytest.mark.parametrize("witness", ["the bucket", "later files", "later parts"])
-def test_restore_refuses_the_times_that_a_clock_ahead_has_covered_at_version_0_3(witness: str) -> None:
-    """Release 0.3 repeats the wrong time until the clock has passed it."""
-    world = world_at(V0_3)
-    began_ms = world.now_ms
-    if witness == "the bucket":
-        world.bucket.unix_ms = lambda: began_ms + 1000
-    world.seconds(1, 50_000)
-    world.seconds(0 if witness == "the bucket" else 2, 0)
-    world.bucket.unix_ms = lambda: world.now_ms
-    world.seconds(2)
-    if witness == "later parts":
-        for count in [len(world.history().logs)] * 2:
-            list(world.archive.tidy(world.archive.catalog(), world.generation, world.now_ms, 1 << 40, count))
-        assert len([name for name in world.bucket if "/log/" in name]) == 1
-    with pytest.raises(ArchiveError, match=f"clock was ahead.* from 4 to {world.store.revision}$"):
-        world.restore(unix_ms=began_ms + 10_000)
-    revisions = [world.restore(unix_ms=each).revision for each in (began_ms - 1, began_ms + 50_000, world.now_ms - 1)]
-    assert revisions == [3, world.store.revision - 2, world.store.revision - 1]
+    assert [oldest_after(5), oldest_after(1)] == [2, last_old + 1]
 
 
 def test_refusal_names_no_write_from_after_a_gap_as_the_last_one_before_it() -> None:
@@ -109,6 +108,7 @@ def test_refusal_names_no_write_from_after_a_gap_as_the_last_one_before_it() -> 
     world.seconds(2)
     world.is_doubtful = False
     world.seconds(1)
+    world.measure(0)
     with pytest.raises(ArchiveError, match="from 4 to 6"):
         world.restore(unix_ms=lost_ms)
 

@@ -15,7 +15,7 @@ from commands.standby import Promotion
 from config.cluster import StorageConfig
 from protocol.errors import NodeError
 from protocol.feed import SourceState
-from protocol.versions import V0_4
+from protocol.versions import V0_3, V0_4, Version
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
@@ -23,17 +23,16 @@ from testing.simulator.storage.recorder import GENERATION, START_MS, Recorder
 pytestmark = pytest.mark.slow
 
 
-def plan(directory: Path, ahead_s: int | None, to_s: int, *, back_s: int = 0) -> str:
+def plan(directory: Path, ahead_s: int | None, to_s: int, *, back_s: int = 0, version: Version = V0_4) -> str:
     """Return it for a source that writes once a minute, and whose clock is ahead of the bucket's.
 
     With None that is not measured. At the end its clock is set `back_s` back.
     """
     url = (directory / "bucket").as_uri()
     source = Recorder(
-        open_archive(url, ()), PosixDisk(directory), partial(RocksEngine, directory, config=StorageConfig())
+        open_archive(url, ()), PosixDisk(directory), partial(RocksEngine, directory, config=StorageConfig()), version
     )
     with closing(source.store.engine):
-        source.store.version = V0_4
         source.seconds(1, 0)
         source.copy()
         logs = source.seconds(4, 60_000)
@@ -58,9 +57,14 @@ def test_time_is_refused_if_the_clock_of_the_bucket_gives_it_another_entry(
         assert "It gets all up to" in plan(tmp_path, ahead_s, to_s)
 
 
-@pytest.mark.parametrize("ahead_s", [None, 0])
-def test_plan_tells_if_no_leader_has_measured_its_clock(tmp_path: Path, ahead_s: int | None) -> None:
-    assert ("WARNING: no leader has compared its clock" in plan(tmp_path, ahead_s, 125)) == (ahead_s is None)
+def test_time_is_refused_if_no_leader_has_measured_its_clock(tmp_path: Path) -> None:
+    with pytest.raises(NodeError, match="no leader has compared its clock"):
+        plan(tmp_path, None, 125)
+
+
+def test_time_of_cluster_version_0_3_is_refused_with_its_entry(tmp_path: Path) -> None:
+    with pytest.raises(NodeError, match=r"version 0\.3.*--to entry:3$"):
+        plan(tmp_path, 0, 125, version=V0_3)
 
 
 def test_time_that_the_clock_has_shown_twice_is_refused_before_anything_is_fed(tmp_path: Path) -> None:
