@@ -126,6 +126,8 @@ class About(BaseModel):
     """Its last index at the last listing. Without it, a backup that lacks all later log files would look complete."""
     served: tuple[int, ...] = Field((), fail_fast=True)
     """The requests for a copy that it has followed. The bucket may refuse to delete them."""
+    damaged: tuple[str, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
+    """The last log files and pieces that a leader has found damaged. Every reader tries them, as no name shows it."""
     reported: tuple[int, ...] = Field((), fail_fast=True)
     """The earlier generations whose loss of moments it has reported."""
     ends: tuple[tuple[int, int, int], ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
@@ -243,6 +245,8 @@ class History:
         """When the last unread note about it was written, by the clock of the bucket."""
         self.about = next((each for each in reversed(abouts) if isinstance(each, About) and not unread), None)
         """None in a backup of release 0.3, and with `unread_about`."""
+        suspected = set(self.about.damaged if self.about else ())
+        self.decisive += [file.name for file in sound if file.name in suspected]
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
         read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
@@ -350,6 +354,15 @@ class History:
         has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.listed)
         has_had_files = has_note and (has_moment or bool(self.about and self.about.copied))
         return self.end == NOWHERE and ((has_had_files and not self.is_attempt) or bool(self.notes("late")))
+
+    @property
+    def has_lost_notes(self) -> bool:
+        """Whether a generation that the log names lacks its `about`, without which no other loss would show.
+
+        That precedes all other files, except in one of release 0.3, which its copies tell.
+        """
+        is_of_0_3 = any(not self.manifests[copy].has_sure_times for copy in self.copies[-1:])
+        return self.about is None and not self.unread_about and not is_of_0_3
 
     def covered(self) -> list[LogFile]:
         """Return the redundant log files that no merged one stands for. Another writer has made them."""

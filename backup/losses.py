@@ -1,7 +1,7 @@
 """Finds the moments within `keep` that a generation, or an earlier one, has had and lacks now. No IO."""
 
 from backup.catalog import STARTS_MAX, About, Catalog, History
-from backup.names import Point
+from backup.names import LogFile, Piece, Point
 
 
 def find_losses(
@@ -49,6 +49,10 @@ def find_losses(
     is_lossy |= bool(noted.voters) and any(history.is_hole(at, written) for at in new_gaps)  # 0.3 notes no cut
     copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
     compared = {"starts": starts, "gaps": gaps, "copied": copied, "reported": lossy, "ends": ends}
+    damaged = [
+        file.name for file in history.listed if isinstance(file, LogFile | Piece) and file.name in history.damaged
+    ]
+    compared |= {"damaged": tuple(damaged[-STARTS_MAX:])}
     return is_lossy, own.model_copy(
         update=compared | {"served": noted.served, "reached": min(written, history.end.index)}
     )

@@ -502,7 +502,7 @@ class BackupActor:
             if is_own and (yield from self._read(end)).is_foreign:
                 is_own, lacks = False, (*lacks, read.generation)[-STARTS_MAX:]
         self._about = self._about.model_copy(update={"lacks": lacks})
-        if is_own and not history.is_in_use:
+        if is_own and history.has_lost_notes:
             self._on_vanished()
         has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
         is_own &= not (has_moved or read.is_copy)  # an only voter that can be a drill
@@ -749,7 +749,10 @@ class BackupActor:
                 yield from self._tasks.attempt("end", call(partial(self._check_end, self._history(catalog))))
             keep_ms, files = self._about.keep_ms, self._pace.files_per_merge
             steps = self._archive.tidy(catalog, self._generation, self._unix_ms * self._is_time_sure, keep_ms, files)
+            damaged = set(self._archive.damaged)
             yield from self._tasks.attempt("tidy", step_by_step(steps))
+            if not damaged.issuperset(self._archive.damaged):
+                return False  # the next round notes it, before a restart can forget it
             if self._config.url.startswith("file:"):
                 yield from self._tasks.attempt("room", self._check_room(self._history(catalog)))
         return self._is_whole and "copy" not in self._tasks.failures

@@ -6,11 +6,15 @@ from unittest.mock import patch
 import pytest
 from test_archive import HOUR_MS, World
 from test_branches import production_and_child
+from test_deposed_leader import Leader
 
-from backup.archive import SCRUB_MS
+from actors.runtime.effects import Log
+from backup.archive import SCRUB_MS, Archive
 from backup.catalog import About, History
 from backup.losses import find_losses
 from protocol.timeline import Origin
+from protocol.versions import V0_4
+from testing.simulator.storage.recorder import GENERATION
 
 
 def world_with_gaps() -> World:
@@ -88,7 +92,7 @@ def test_each_file_is_read_once_a_week_and_a_flipped_bit_is_a_loss() -> None:
     world.seconds(5)
     history, (_, noted) = world.history(), look(world, About(keep_ms=HOUR_MS))
     names = [file.name for file in (*history.logs, *history.copies, *history.pieces.values())]
-    world.bucket[names[-1]] = bytes([world.bucket[names[-1]][0] ^ 1]) + world.bucket[names[-1]][1:]
+    spoil(world.bucket, names[-1])
     catalog = world.archive.catalog()
     assert not look(world, noted)[0]
     with patch.object(world.archive, "get", wraps=world.archive.get) as get:
@@ -96,3 +100,46 @@ def test_each_file_is_read_once_a_week_and_a_flipped_bit_is_a_loss() -> None:
             list(world.archive.tidy(catalog, world.generation, now_ms, noted.keep_ms))
     assert sorted(call.args[0] for call in get.call_args_list) == sorted(names)
     assert look(world, noted)[0]
+
+
+def spoil(bucket: dict[str, bytes], name: str) -> None:
+    bucket[name] = bytes([bucket[name][0] ^ 1]) + bucket[name][1:]
+
+
+@pytest.mark.parametrize("folder", ["/pieces/", "/log/"])
+def test_damage_that_the_weekly_read_finds_is_known_to_the_next_leader_until_it_is_mended(folder: str) -> None:
+    leader = Leader(GENERATION.began_ms)
+    leader.store.seconds(2)
+    damaged = sorted(name for name in leader.bucket if folder in name)[-2 if folder == "/log/" else -1]
+    index, sound = leader.store.point.index, leader.bucket[damaged]
+    leader.read = leader.read.model_copy(update={"applied": index, "commit": index})
+    leader.run(7000)  # past the first verification, which would find it too
+    spoil(leader.bucket, damaged)
+    with patch("backup.archive.SCRUB_MS", 1):
+        while damaged not in leader._actor._archive.damaged:
+            leader.read = leader.read.model_copy(update={"unix_ms": leader.read.unix_ms + 1000})
+            leader.run(1000)
+    leader.run(3000)
+    assert damaged in Archive(leader.bucket).catalog().histories[GENERATION].damaged
+    leader.bucket[damaged] = sound
+    assert not Archive(leader.bucket).catalog().histories[GENERATION].damaged
+
+
+@pytest.mark.parametrize(
+    ("left", "is_loss"), [("log", True), ("a later copy", True), ("all", False), ("the files of release 0.3", False)]
+)
+def test_new_leader_reports_a_generation_that_has_lost_its_notes(left: str, *, is_loss: bool) -> None:
+    """The last leader has gone on uploading into an emptied bucket."""
+    leader = Leader(GENERATION.began_ms)
+    store = leader.store
+    if is_loss:
+        leader.bucket.clear()
+    store.seconds(1)
+    if left in ("a later copy", "all"):
+        store.store.version = V0_4
+        store.copy()
+    if left == "all":
+        store.describe(HOUR_MS)
+    leader.read = leader.read.model_copy(update={"lineage": store.lineage})
+    assert any(each.event == "backup_vanished" for each in leader.run(2000) if isinstance(each, Log)) == is_loss
+    assert bool(Archive(leader.bucket).catalog().histories[GENERATION].about.vanished_ms) == is_loss
