@@ -25,7 +25,7 @@ import pyrage
 from pydantic import ValidationError
 
 from backup import names, plans
-from backup.bucket import Bucket, BucketFailed, BucketFull, Directory, Stored
+from backup.bucket import Bucket, BucketFailed, BucketFull, BucketLate, Directory, Stored
 from backup.catalog import (
     ABOUT_COPIES,
     UNREADABLE,
@@ -249,7 +249,22 @@ class Archive:
             with suppress(BucketFailed), ThreadPoolExecutor(self._threads) as pool:  # it may take fewer at once
                 list(pool.map(read_once, small))
         for name in sorted(left):
-            read(name)
+            self._read_alone(read, name)
+
+    def _read_alone(self, read: Callable[[str], None], name: str) -> None:
+        """Give up a manifest that hangs twice, each time before another file comes. Or it would stop all uploads.
+
+        A note can be the only word on something, and a large file can be late because the link is slow.
+        """
+        for _ in range(2):
+            try:
+                return read(name)
+            except BucketLate:
+                if "/copies/" not in name:
+                    raise
+            self._check_delivery(name)
+        self.damaged[name] = UNREADABLE
+        return None
 
     def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
         wanted = {}

@@ -70,6 +70,10 @@ class BucketFull(BucketFailed):
     """A directory has no room for a file."""
 
 
+class BucketLate(BucketFailed):
+    """A request has had no answer by its deadline."""
+
+
 class _OddName(BucketFailed):
     """A name has `//`, `..` or a control character, for which the library fails the whole page of a listing."""
 
@@ -173,7 +177,8 @@ def _failing(place: object, *, passes: type[Exception] | tuple[type[Exception], 
         reason = reason.replace("builder error", "the endpoint is no URL, or has http:// without AWS_ALLOW_HTTP=true")
         if _ODD_NAME.search(str(error)):
             raise _OddName(f"{place}: {reason}; no listing works until that object is deleted") from None
-        raise BucketFailed(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from None
+        failure = BucketLate if isinstance(error, TimeoutError) else BucketFailed
+        raise failure(reason if isinstance(error, DiskFailed) else f"{place}: {reason}") from None
 
 
 def _masked(text: str) -> str:

@@ -510,3 +510,28 @@ def test_init_refuses_credentials_that_cannot_read(tmp_path: Path) -> None:
     with mock.patch.object(bucket.Directory, "get", side_effect=FileNotFoundError), pytest.raises(ConfigError):
         check_unused(tmp_path.as_uri())
     check_unused(tmp_path.as_uri())
+
+
+@pytest.mark.parametrize("hangs", ["one manifest", "that once", "all files"])
+def test_manifest_that_never_gets_an_answer_is_unreadable_while_other_files_do(hangs: str) -> None:
+    world = World()
+    world.seconds(1)
+    world.copy()
+    world.seconds(1)
+    old, asked = world.history().copies[0].name, []
+
+    def get(name: str) -> bytes:
+        asked.append(name)
+        if hangs == "all files" or (name == old and (hangs == "one manifest" or asked.count(old) == 1)):
+            with bucket._failing(name):
+                raise TimeoutError
+        return world.bucket[name]
+
+    replay = world.replay()
+    with (
+        mock.patch.object(world.bucket, "get", get),
+        pytest.raises(bucket.BucketFailed) if hangs == "all files" else contextlib.nullcontext(),
+    ):
+        assert [hash_of(replay.restore("restored", GENERATION, Target())) for _ in range(2)] == [world.hash] * 2
+    assert list(replay._archive.damaged) == [old] * (hangs == "one manifest")
+    assert asked.count(old) <= 3, "no later listing waits for it"
