@@ -83,6 +83,8 @@ class Manifest(Hashes):
     """Another member's store has agreed. Otherwise it has no weight against members that agree."""
     only_witness: int = 0
     """The member that has made it, if there were other voters, and neither they nor their copies have confirmed it."""
+    has_sure_times: bool = False
+    """It was taken at cluster version 0.4 or later. No earlier time answers a question, or makes anything old."""
 
 
 class About(BaseModel):
@@ -124,6 +126,8 @@ class About(BaseModel):
     """Its last index at the last listing. Without it, a backup that lacks all later log files would look complete."""
     served: tuple[int, ...] = Field((), fail_fast=True)
     """The requests for a copy that it has followed. The bucket may refuse to delete them."""
+    damaged: tuple[str, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
+    """The last log files and pieces that a leader has found damaged. Every reader tries them, as no name shows it."""
     reported: tuple[int, ...] = Field((), fail_fast=True)
     """The earlier generations whose loss of moments it has reported."""
     ends: tuple[tuple[int, int, int], ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
@@ -241,6 +245,8 @@ class History:
         """When the last unread note about it was written, by the clock of the bucket."""
         self.about = next((each for each in reversed(abouts) if isinstance(each, About) and not unread), None)
         """None in a backup of release 0.3, and with `unread_about`."""
+        suspected = set(self.about.damaged if self.about else ())
+        self.decisive += [file.name for file in sound if file.name in suspected]
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
         read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
@@ -348,6 +354,15 @@ class History:
         has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.listed)
         has_had_files = has_note and (has_moment or bool(self.about and self.about.copied))
         return self.end == NOWHERE and ((has_had_files and not self.is_attempt) or bool(self.notes("late")))
+
+    @property
+    def has_lost_notes(self) -> bool:
+        """Whether a generation that the log names lacks its `about`, without which no other loss would show.
+
+        That precedes all other files, except in one of release 0.3, which its copies tell.
+        """
+        is_of_0_3 = any(not self.manifests[copy].has_sure_times for copy in self.copies[-1:])
+        return self.about is None and not self.unread_about and not is_of_0_3
 
     def covered(self) -> list[LogFile]:
         """Return the redundant log files that no merged one stands for. Another writer has made them."""
@@ -470,6 +485,12 @@ class History:
         """Return whether a doubt can cover a time, because none of its sure points up to then has outlasted all."""
         sure = [point for point in self.points if not point.is_doubtful and target.distance_from(point) >= 0]
         return max([point.doubts for point in sure], default=0) < self.end.doubts
+
+    def may_be_of_0_3(self, target: Target) -> bool:
+        """Return whether a time is not known to follow the rise to cluster version 0.4. Only a replay can tell then."""
+        sure = [copy.taken_ms for copy, manifest in self.manifests.items() if manifest.has_sure_times]
+        has_old = len(sure) < len(self.manifests)
+        return has_old and target.unix_ms is not None and all(target.unix_ms < taken_ms for taken_ms in sure)
 
     def has_begun(self, target: Target) -> bool:
         """Return whether its first copy is not after `target`."""
