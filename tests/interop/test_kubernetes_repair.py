@@ -133,9 +133,11 @@ def test_clients_see_only_elections_while_members_repair_themselves(tmp_path: Pa
         made = {name for name, code, _ in seen if code == 201}
         wait_until(lambda: made <= set((tmp_path / "changes").read_text().split()), START_S, "the watch has all")
 
-        with switched_off(others[0]), switched_off(others[1]):
-            first.run("until actd recover /var/lib/etcd --yes; do sleep 1; done")
-            await_writes(writer, 10)
+        with switched_off(others[0]):
+            with switched_off(others[1]):
+                first.run("until actd recover /var/lib/etcd --yes; do sleep 1; done")
+                await_writes(writer, 10)
+            others[1].await_health()  # if both returned at once, one with a last write of its own would await a choice
         for machine in others:
             machine.await_health()
             make_leader(machine)
