@@ -15,7 +15,7 @@ from protocol.messages.gateway_applier import StoreCompared
 from raft.settings import REPAIR_WINDOW_S
 from storage.engine.disk import Disk, read_file, write_file
 from storage.engine.engine import UNREADABLE
-from storage.kept_data import BEHIND_FILE, Unshared, move_aside, note_story, read_stories
+from storage.kept_data import BEHIND_FILE, Unshared, move_aside, new_folder, note_story, read_stories, write_mark
 from storage.snapshot_dirs import DOUBTED_FILE, RECEIVED_FILE, STORE_DIR, stage_path
 
 DIFFERS_FILE: Final = f"{STORE_DIR}/DIFFERS"
@@ -117,16 +117,19 @@ class OwnDamage:
         if not disk.exists(UNREADABLE_FILE):
             self.remember(BEHIND_FILE, "")
         is_unshared = is_unshared or self.is_doubted(stage) or disk.exists(DIFFERS_FILE)
-        move_aside(disk, (STORE_DIR,), self._mark() if is_unshared else None, supersedes=False)
+        move_aside(disk, (STORE_DIR,), supersedes=False, begun=self._marked_folder() if is_unshared else "")
 
     def _hand_on_finding(self, stage: str) -> None:
         """The snapshot can have the value that was in doubt, so only a person ends that."""
         if self.is_undecided:
             self.remember(stage_path(stage) + UNDECIDED_FILE.removeprefix(STORE_DIR), "")
 
-    def _mark(self) -> Unshared:
+    def _marked_folder(self) -> str:
+        """Make a new one: an earlier folder without a store can have the log of another history."""
         reason = "the leader's snapshot has other data" if self.known is None else self.known.reason
-        return Unshared(0, 0, self._unix_ms() // 1000, reason)
+        write_mark(self._disk, folder := new_folder(self._disk), Unshared(0, 0, self._unix_ms() // 1000, reason))
+        self._disk.sync_dir(".")
+        return folder
 
     def set_aside(
         self, stage: str, *, is_worth_keeping: bool, is_unshared: bool, is_witness: bool
@@ -139,7 +142,7 @@ class OwnDamage:
         if is_witness:
             self.remember(BEHIND_FILE, "")
         if is_worth_keeping or is_unshared:
-            kept = move_aside(self._disk, (STORE_DIR,), self._mark() if is_unshared else None)
+            kept = move_aside(self._disk, (STORE_DIR,), begun=self._marked_folder() if is_unshared else "")
         elif is_witness and self._disk.exists(BEHIND_FILE):
             with suppress(DiskFailed):  # a full disk needs its deletion more
                 move_aside(self._disk, (STORE_DIR,), supersedes=False)
