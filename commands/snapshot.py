@@ -5,6 +5,7 @@ every entry of the member's log, because the last ones can have been acknowledge
 data directory is not changed. The folder of FILE needs space for the snapshot.
 """
 
+import json
 import os
 import shutil
 from contextlib import closing, suppress
@@ -14,7 +15,8 @@ from typing import Annotated, Final
 import typer
 
 from actors.applier.damage import DIFFERS_FILE
-from actors.supervisor.data_dir import stopped_member
+from actors.supervisor.data_dir import IDENTITY_FILE, stopped_member
+from actors.supervisor.repair import writers_of
 from commands.command import Command
 from commands.inspect.show_wal import read_log
 from commands.restore import write_snapshot
@@ -30,7 +32,7 @@ from storage.mvcc.store import MvccStore
 from storage.scratch import scratch_directory
 from storage.snapshot_dirs import STORE_DIR, stage_path
 from storage.wal.end import END_FILE
-from storage.wal.reader import Replay
+from storage.wal.reader import WAL_DIR, Replay
 
 CHANGED_ROWS: Final = "the store's checksum shows that a row has changed or is lost"
 REMEDY: Final = "Take another member's, or save it as it is with --unchecked"
@@ -90,6 +92,8 @@ def whole_log(directory: Path) -> Replay:
     reader, _ = read_log(directory)
     problem = reader.problems[0] if reader.problems else "" if reader.segments else "there is none"
     remedy = "With --without-log you get the store alone, which after a crash can lack all recent writes"
+    if not problem and _is_of_another(directory):
+        problem, remedy = f"another directory than that of {IDENTITY_FILE} has written it", f"Mount its own. {remedy}"
     if not problem:
         newest, note = reader.segments[-1], directory / END_FILE
         assert newest.head is not None, "only segments with a head are kept"
@@ -98,6 +102,14 @@ def whole_log(directory: Path) -> Replay:
     if problem:
         raise StartRefused(f"{directory}: the log is not whole ({problem}). {remedy}")
     return reader.replay
+
+
+def _is_of_another(directory: Path) -> bool:
+    """A log can have a volume of its own, and indexes and terms do not show whose it is."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        own = int(json.loads((directory / IDENTITY_FILE).read_bytes())["store"], 16)
+        return any(writer != own for writer in writers_of(directory / WAL_DIR))
+    return False
 
 
 def copy_store(directory: Path, stage: str, work: Path, *, may_differ: bool = False) -> None:

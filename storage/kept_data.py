@@ -146,6 +146,14 @@ def unfinished_folder(disk: Disk, store: int, names: Sequence[str]) -> str:
     return ""
 
 
+def folder_without_log(disk: Disk, store: int) -> str:
+    """Return the last marked folder of the data directory `store` that has no log; "" if there is none."""
+    for folder in reversed(list(_readable_folders(disk))):
+        if (mark := read_mark(disk, folder)) and mark.store == store and not disk.exists(f"{folder}/{WAL_DIR}"):
+            return folder
+    return ""
+
+
 def mark_folder(disk: Disk, names: Sequence[str], mark: Unshared) -> str:
     """Return the folder for these files, which now has a durable mark. A repeated call returns the same folder."""
     folder = unfinished_folder(disk, mark.store, names) or new_folder(disk)

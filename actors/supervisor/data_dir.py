@@ -39,7 +39,7 @@ from protocol.files import birth_ns, exists, files_in, is_file, is_mount, is_sym
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.sightings import Sightings
 from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, may_be_same, timeline_text
-from protocol.types import NO_MEMBER, ClusterId, Incarnation, Index, MemberId, StoreId, Term
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, Index, MemberId, StoreId, Term
 from protocol.versions import OLDEST
 from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
@@ -49,13 +49,16 @@ from storage.kept_data import (
     SIGHTINGS_FILE,
     STORIES_FILE,
     Unshared,
+    folder_without_log,
     mark_folder,
     move_aside,
     new_folder,
+    read_mark,
     read_sightings,
     read_stories,
     uncompared_folders,
     unshared_folders,
+    write_mark,
     write_sightings,
 )
 from storage.mvcc.records import STATE_KEY, unpack_state
@@ -114,6 +117,10 @@ class LogSummary(NamedTuple):
     times_ms: dict[Index, int]
     mark: Index
     """The last entry that it no longer has."""
+
+    def is_of(self, timeline: TimelineId) -> bool:
+        """Return whether it can be a log of that timeline. One of cluster version 0.3 names none."""
+        return not self.configuration.timelines or may_be_same(self.configuration.timelines[-1].id, timeline)
 
 
 def read_store(data_dir: Path, config: StorageConfig) -> tuple[int, int]:
@@ -492,6 +499,12 @@ class DataDirectory:
 
     def _check_complete(self, *, is_forced: bool) -> None:
         """Refuse a directory with an identity if the member has lost its log, or other members have said so."""
+        writers = writers_of(self.path / WAL_DIR)
+        if writers and self.store not in writers and self.founding.cluster not in writers.values():
+            raise StartRefused(
+                f"{(self.path / WAL_DIR).resolve()}: is the log of cluster {min(writers.values()):x}, and this node is "
+                f"of cluster {self.founding.cluster:x}. Give it its own log's volume, or an empty one"
+            )
         self._loss = known_loss(self.path)
         if self._loss is not None and not (is_forced and self._loss.damage is Damage.OUTDATED):
             raise self._loss
@@ -556,8 +569,9 @@ class DataDirectory:
             # Before anything moves, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
             # After a volume has come late, log and store are no pair, and their partners are in the older folders.
-            supersedes = self.memory.has_caught_up and writers_of(self.path / WAL_DIR) <= {self.store}
+            supersedes = self.memory.has_caught_up and writers_of(self.path / WAL_DIR).keys() <= {self.store}
             supersedes &= not uncompared_folders(disk)
+            self._move_foreign_log(joined)
             take_back_log(self.path / WAL_DIR, self.store)
             is_unlinked = not disk.exists(WAL_DIR) and self._has_lost_link(joined)
             repair.note_log(disk, PosixDisk(self._log_parent) if is_unlinked else disk)
@@ -567,7 +581,7 @@ class DataDirectory:
             if log and not os.path.lexists(link := self.path / kept / WAL_DIR):
                 link.symlink_to(log)  # the comparison with the copy can still mark that folder
             if not (log or exists(self.path / story.kept / WAL_DIR)):
-                self._mark_left_log()
+                self._mark_left_log(story.kept)
             if story.kept and exists(self.path / IDENTITY_FILE):
                 shutil.copy(self.path / IDENTITY_FILE, self.path / story.kept)  # for `actd inspect` and `snapshot`
             self.founding, self.member, self.store = joined.founding, joined.member, repair.store
@@ -604,26 +618,49 @@ class DataDirectory:
 
     def _has_lost_link(self, joined: JoinedCluster) -> bool:
         """Return whether the log in `wal_dir` was that of this directory. A fork or a peer can have the same flag."""
-        if not exists(self.path / IDENTITY_FILE):
-            with suppress(UnsupportedVersion):
-                if found := self.read_log(self._log_parent / WAL_DIR):
-                    owner, latest = found.member, found.configuration
-                    is_ours = not latest.timelines or may_be_same(latest.timelines[-1].id, joined.timeline)
-                    return is_ours and all(each.member != owner for each in joined.founding.initial_members)
-        return False
+        if exists(self.path / IDENTITY_FILE) or not (found := self._read_any_log(self._log_parent / WAL_DIR)):
+            return False
+        return found.is_of(joined.timeline) and all(
+            each.member != found.member for each in joined.founding.initial_members
+        )
 
-    def _mark_left_log(self) -> None:
-        """Tell a person of a log in `wal_dir` that was written at this node's address, and that no repair has moved."""
-        log, disk = self._log_parent / WAL_DIR, PosixDisk(self.path)
+    def _read_any_log(self, log: Path) -> LogSummary | None:
         with suppress(UnsupportedVersion):
-            found = self.read_log(log)
+            return self.read_log(log)
+        return None
+
+    def _move_foreign_log(self, joined: JoinedCluster) -> None:
+        """Mark a linked log that is of another directory and timeline. What is known of this one says nothing of it."""
+        log = (self.path / WAL_DIR).resolve()
+        writers = writers_of(log) if is_symlink(self.path / WAL_DIR) else {}
+        if writers and self.store not in (NO_STORE, *writers):
+            found = self._read_any_log(log)
+            if not (found and found.is_of(joined.timeline)):
+                disk, names = PosixDisk(log.parent), (log.name,)
+                mark = Unshared(0, min(writers), int(time.time()), f"{log} was the log of another directory")
+                self._link_marked(log.parent / mark_folder(disk, names, mark) / log.name, mark)
+                move_aside(disk, names, mark, supersedes=False)
+
+    def _mark_left_log(self, kept: str) -> None:
+        """Tell a person of a log that stays in `wal_dir`, unless it is known to be of another address."""
+        log = self._log_parent / WAL_DIR
+        if writers := writers_of(log):
+            found = self._read_any_log(log)
             owner = found.configuration.members.get(found.member) if found else None
-            if owner is not None and not set(owner.peer_urls).isdisjoint(self._own_urls):
-                reason = f"{log} is an earlier log of this address, and stays there"
-                link = self.path / mark_folder(disk, DATA, Unshared(0, 0, int(time.time()), reason)) / WAL_DIR
-                link.unlink(missing_ok=True)
-                link.symlink_to(log.resolve())
-                PosixDisk(link.parent).sync_dir(".")
+            if not found or (owner is not None and not set(owner.peer_urls).isdisjoint(self._own_urls)):
+                reason = f"{log} is an earlier log, and stays there"
+                self._link_marked(log.resolve(), Unshared(0, min(writers), int(time.time()), reason), kept)
+
+    def _link_marked(self, log: Path, mark: Unshared, folder: str = "") -> None:
+        """Link to a log from a marked folder: from `folder`, the one that has its store, or a new one."""
+        disk = PosixDisk(self.path)
+        folder = folder or folder_without_log(disk, mark.store) or new_folder(disk)
+        if read_mark(disk, folder) is None:
+            write_mark(disk, folder, mark)
+        (self.path / folder / WAL_DIR).unlink(missing_ok=True)
+        (self.path / folder / WAL_DIR).symlink_to(log)
+        disk.sync_dir(folder)
+        disk.sync_dir(".")
 
     def _create_log(self) -> None:
         """Create the log before the first incarnation, so that a missing log is a lost one from then on."""

@@ -351,8 +351,10 @@ class Repair:
         damage, has_others = self.damaged.damage, self._voters != voters
         if is_named(self._timeline):
             return has_others and damage in (Damage.OUTDATED, Damage.REMOVED)
-        # At cluster version 0.3, or without the file of its timeline, nothing compares its log with that of a recovery.
-        has_data = self._old_store != NO_STORE or self.predates_timelines or damage is not Damage.EMPTY
+        if self._timeline == NO_TIMELINE and not self.predates_timelines and damage is not Damage.EMPTY:
+            return True  # it has lost the file of its timeline, which can be one before a recovery
+        # At cluster version 0.3 nothing compares its log with that of a recovery.
+        has_data = self._old_store != NO_STORE or self.predates_timelines
         return has_data and (has_others or damage is Damage.REMOVED)
 
     def _add_contacts(self, urls: Iterable[str]) -> None:
@@ -410,13 +412,13 @@ class Repair:
             disk.sync_dir(".")
 
 
-def writers_of(log: Path) -> set[int]:
-    """Return the data directories that the readable files in the folder `log` name."""
-    writers = set()
+def writers_of(log: Path) -> dict[int, int]:
+    """Return the data directories that the readable files in the folder `log` name, each with its cluster."""
+    writers = {}
     for segment in files_in(log, ".wal"):
         with suppress(OSError, NodeError), segment.open("rb") as file:
             if found := unpack_head(file.read(HEAD_BYTES)):
-                writers.add(found[0].store)
+                writers[found[0].store] = found[0].cluster
     return writers
 
 
@@ -429,7 +431,7 @@ def take_back_log(link: Path, store: StoreId) -> None:
         return
     disk = PosixDisk(log.parent)
     for folder in reversed(kept_folders(disk).values()):
-        if writers_of(log.parent / folder / log.name) == {store}:
+        if writers_of(log.parent / folder / log.name).keys() == {store}:
             move_aside(disk, (log.name,), supersedes=False)
             disk.rename(f"{folder}/{log.name}", log.name)
             disk.sync_dir(".")

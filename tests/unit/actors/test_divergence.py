@@ -137,7 +137,7 @@ def test_older_data_is_marked_if_it_knows_other_voters_or_no_timeline(
     repair = Repair(damaged, (N1, StoreId(1)), StoreId(3), (), (), (ClusterId(1), timeline), voters=known)
     reply = peer.RepairReply(store=StoreId(3), verdict="replaced", reason="", ticket=b"", members=views)
     repair._on_reply(PeerHeader.unpack(ANONYMOUS_HEADER)._replace(receiver=N1), reply)
-    assert damaged.unshared_after == (0 if (damage, timeline) == (Damage.REMOVED, NO_TIMELINE) else after)
+    assert damaged.unshared_after == (0 if timeline == NO_TIMELINE else after)
 
 
 @pytest.mark.parametrize(("damage", "after"), [(Damage.LOG, 0), (Damage.EMPTY, None)])

@@ -18,6 +18,7 @@ from actors.runtime.bootstrap import JoinedCluster
 from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
 from actors.supervisor.repair import Repair, writers_of
 from commands import unshared
+from commands.snapshot import whole_log
 from protocol.damage import Damage, Damaged
 from protocol.entries import LOG_START, Entry, EntryKind, HardState
 from protocol.errors import DiskFailed, StartRefused
@@ -36,6 +37,7 @@ from storage.kept_data import (
     SIGHTINGS_FILE,
     Unshared,
     kept_folders,
+    move_aside,
     read_mark,
     read_sightings,
     read_stories,
@@ -235,6 +237,53 @@ def test_log_in_wal_dir_stays_with_a_folder_that_is_marked_later(tmp_path: Path)
     assert [*(tmp_path / "data" / "damaged.1" / "wal").glob("*.wal")]
 
 
+def attach_log(path: Path, owner: WalOwner, *, is_damaged: bool = False) -> TimelineId:
+    """Put another directory's log where the member has its own, and return its timeline."""
+    shutil.rmtree(log := (path / "data" / "wal").resolve())
+    logged = Configuration((1,), version=V0_4).branched(Origin.FORK, LOG_START, Index(0), 1 << 40, 0)
+    with closing(Wal.open(PosixDisk(log.parent), owner, 1 << 20)) as wal:
+        for index in (Index(1), Index(2)):
+            entry = Entry(Term(1), index, EntryKind.CONFIGURATION, logged.encode())
+            wal.append(HardState(Term(1), NO_MEMBER, index), (entry,))
+    for segment in log.glob("*.wal") if is_damaged else ():
+        segment.write_bytes(segment.read_bytes().replace(logged.encode(), bytes(len(logged.encode())), 1))
+    return logged.lineage[-1].id
+
+
+def test_log_of_another_cluster_stops_the_start_and_stays(tmp_path: Path) -> None:
+    assert repair_with_wal_dir(tmp_path, None)
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+    attach_log(tmp_path, WalOwner(ClusterId(77), MemberId(1), StoreId(77)))
+    with closing(opened(tmp_path)) as directory, pytest.raises(StartRefused, match="log of cluster 4d") as raised:
+        directory.open()
+    assert not isinstance(raised.value, Damaged)
+
+
+@pytest.mark.parametrize("kind", ["same timeline", "other timeline", "damaged"])
+@pytest.mark.parametrize("has_its_store", [False, True])
+def test_log_of_another_directory_is_judged_by_itself(tmp_path: Path, kind: str, *, has_its_store: bool) -> None:
+    data = tmp_path / "data"
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.next_incarnation()
+        for _ in range(has_its_store):
+            (data / "store").mkdir()
+            move_aside(PosixDisk(data), ("store",), Unshared(7, 77, 0, "its log's volume was missing"))
+        (data / "store").mkdir()
+        owner = WalOwner(directory.founding.cluster, MemberId(1), StoreId(77))
+        timeline = attach_log(tmp_path, owner, is_damaged=kind == "damaged")
+        with pytest.raises(StartRefused, match="another directory" if kind != "damaged" else "not whole"):
+            whole_log(data)
+        repair = granted(directory.store, None)
+        timeline = TimelineId(1 << 50) if kind == "other timeline" else timeline
+        repair.joined = JoinedCluster(repair.joined.founding, repair.joined.member, timeline)
+        directory.repair(repair)
+    marked = {each: writers_of(data / each / "wal").keys() for each in unshared_folders(PosixDisk(data))}
+    assert marked == ({"damaged.1": {77}} if kind != "same timeline" else {"damaged.1": set()} if has_its_store else {})
+    assert not has_its_store or read_mark(PosixDisk(data), "damaged.1").after == 7
+
+
 def test_log_of_another_directory_supersedes_no_folder(tmp_path: Path) -> None:
     assert repair_with_wal_dir(tmp_path, None, has_caught_up=True)
     with closing(opened(tmp_path)) as directory:
@@ -262,9 +311,9 @@ def test_store_is_kept_with_its_own_log_after_a_repair_below_its_mount_point(tmp
         bare.open()
     data.rename(tmp_path / "hidden")
     volume.rename(data)
-    assert writers_of(data / "wal") == {bare.store} != {own}
+    assert writers_of(data / "wal").keys() == {bare.store} != {own}
     assert repair_with_wal_dir(tmp_path, after, has_caught_up=True)
-    assert writers_of(data / "damaged.1" / "wal") == {own}
+    assert writers_of(data / "damaged.1" / "wal").keys() == {own}
 
 
 def test_reserve_in_wal_dir_is_not_kept_with_the_old_log(tmp_path: Path) -> None:
