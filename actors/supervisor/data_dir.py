@@ -110,7 +110,7 @@ LONGEST_SOCKET_NAME: Final = f"/snapshot_exporter.{1 << 31}"
 class LogSummary(NamedTuple):
     """A log's member, its latest configuration, its last index, the member's term, and its entries' times if asked."""
 
-    member: int
+    member: MemberId
     configuration: Configuration
     last: Index
     term: Term
@@ -550,7 +550,7 @@ class DataDirectory:
                 latest, replay = logged.entries[-1][1], reader.replay
                 times_ms = {entry.index: unix_ms for entry in replay.entries if (unix_ms := time_of(entry))}
                 term = replay.hard_state.term
-                return LogSummary(head.member, latest, replay.last_index, term, times_ms, replay.mark.index)
+                return LogSummary(MemberId(head.member), latest, replay.last_index, term, times_ms, replay.mark.index)
         return None
 
     def repair(self, repair: Repair) -> RepairStory:
