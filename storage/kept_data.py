@@ -162,6 +162,14 @@ def mark_folder(disk: Disk, names: Sequence[str], mark: Unshared) -> str:
     return folder
 
 
+def mark_all(disk: Disk, mark: Unshared) -> None:
+    """Mark all data of each folder, also of one whose mark has only its last writes. Raises `DiskFailed`."""
+    for folder in _readable_folders(disk):
+        earlier = read_mark(disk, folder)
+        if earlier is None or earlier.after:
+            write_mark(disk, folder, mark._replace(store=earlier.store if earlier else 0))
+
+
 def new_folder(disk: Disk) -> str:
     """Make the next folder, and return its name."""
     folder = f"damaged.{max(kept_folders(disk), default=0) + 1}"

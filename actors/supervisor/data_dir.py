@@ -21,27 +21,26 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import structlog
 from pydantic import TypeAdapter
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
+from actors.supervisor.log_summary import LogSummary, summarize_log
 from actors.supervisor.member_note import MEMBER_PATH, MemberPath, check_member_path, place_note
 from actors.supervisor.presence import show_presence
 from actors.supervisor.repair import DATA, Repair, take_back_log, writers_of
 from config.cluster import ClusterConfig, StorageConfig
 from protocol.damage import Damage, Damaged, RepairStory
-from protocol.entries import is_configuration, time_of
 from protocol.errors import Corruption, DiskFailed, StartRefused, UnsupportedVersion
 from protocol.files import birth_ns, exists, files_in, is_file, is_mount, is_symlink, sync_file
 from protocol.node import InitialCluster, InitialMember, Memory
 from protocol.sightings import Sightings
-from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, may_be_same, timeline_text
-from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, Index, MemberId, StoreId, Term
+from protocol.timeline import NO_TIMELINE, Origin, TimelineId, backup_digest, is_named, timeline_text
+from protocol.types import NO_MEMBER, NO_STORE, ClusterId, Incarnation, MemberId, StoreId
 from protocol.versions import OLDEST
-from raft.configuration import Configuration, LoggedConfigurations, founding_configuration
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.kept_data import (
@@ -50,6 +49,7 @@ from storage.kept_data import (
     STORIES_FILE,
     Unshared,
     folder_without_log,
+    mark_all,
     mark_folder,
     move_aside,
     new_folder,
@@ -66,7 +66,7 @@ from storage.mvcc.stamps import highest_ms
 from storage.snapshot_dirs import SNAPSHOT_DIR, STAGE_DIR, STORE_DIR
 from storage.volumes import RESERVE_FILE
 from storage.wal.end import END_FILE
-from storage.wal.reader import WAL_DIR, LogReader
+from storage.wal.reader import WAL_DIR
 from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
 
 LAST_START_FILE: Final = "last_start"
@@ -105,22 +105,6 @@ INCARNATION_EPOCH_S: Final = 1_767_225_600
 INCARNATION_BY_CLOCK_MAX: Final = 1 << 30
 SOCKET_PATH_BYTES_MAX: Final = 107
 LONGEST_SOCKET_NAME: Final = f"/snapshot_exporter.{1 << 31}"
-
-
-class LogSummary(NamedTuple):
-    """A log's member, its latest configuration, its last index, the member's term, and its entries' times if asked."""
-
-    member: MemberId
-    configuration: Configuration
-    last: Index
-    term: Term
-    times_ms: dict[Index, int]
-    mark: Index
-    """The last entry that it no longer has."""
-
-    def is_of(self, timeline: TimelineId) -> bool:
-        """Return whether it can be a log of that timeline. One of cluster version 0.3 names none."""
-        return not self.configuration.timelines or may_be_same(self.configuration.timelines[-1].id, timeline)
 
 
 def read_store(data_dir: Path, config: StorageConfig) -> tuple[int, int]:
@@ -538,20 +522,7 @@ class DataDirectory:
 
     def read_log(self, log: Path | None = None, *, has_times: bool = False) -> LogSummary | None:
         """Return what its own or another log says; None if that is damaged. Raises `UnsupportedVersion`."""
-        segments = files_in(log or self.path / WAL_DIR, ".wal")
-        reader = LogReader(keeps=None if has_times else is_configuration)
-        with suppress(OSError, Corruption):
-            for segment in segments:
-                reader.take(segment.name, segment.read_bytes(), last=segment == segments[-1])
-            reader.finish()
-            if not reader.problems and reader.segments and (head := reader.segments[0].head):
-                first = founding_configuration(self.founding.initial_members)
-                logged = LoggedConfigurations(first, reader.replay.mark, reader.replay.behind_mark())
-                latest, replay = logged.entries[-1][1], reader.replay
-                times_ms = {entry.index: unix_ms for entry in replay.entries if (unix_ms := time_of(entry))}
-                term = replay.hard_state.term
-                return LogSummary(MemberId(head.member), latest, replay.last_index, term, times_ms, replay.mark.index)
-        return None
+        return summarize_log(log or self.path / WAL_DIR, self.founding, has_times=has_times)
 
     def repair(self, repair: Repair) -> RepairStory:
         """Move the old data aside after the cluster has granted a repair, and store the new identity.
@@ -566,6 +537,7 @@ class DataDirectory:
             if (mark := repair.unshared(disk, int(time.time()))) and any(map(disk.exists, DATA)):
                 mark_folder(disk, DATA, mark)  # only the old timeline shows that it is needed
             marked = self.read_log() if mark and repair.sightings.shown and disk.exists(STORE_DIR) else None
+            self._leave_timeline(self.memory, joined.timeline)
             # Before anything moves, because after a crash in between only this timeline can repair what is left.
             write_timeline(self.path, joined.timeline)
             # After a volume has come late, log and store are no pair, and their partners are in the older folders.
@@ -593,6 +565,12 @@ class DataDirectory:
         except (OSError, DiskFailed) as error:
             raise StartRefused(f"{self.path}: cannot be repaired: {error}") from error
         return story
+
+    def _leave_timeline(self, memory: Memory, timeline: TimelineId) -> None:
+        """Mark the old data if the history that has had its writes ends before this directory has got them again."""
+        if is_named(memory.timeline) and timeline != memory.timeline and not memory.has_caught_up:
+            reason = f"its writes were in timeline {timeline_text(memory.timeline)}, left before they were copied back"
+            mark_all(PosixDisk(self.path), Unshared(0, 0, int(time.time()), reason))
 
     def _move_linked_log(self, mark: Unshared | None, joined: JoinedCluster, *, supersedes: bool) -> Path | None:
         """Move a log outside of the data directory aside on its own file system; return where it is then."""
@@ -799,6 +777,9 @@ class DataDirectory:
     def remember(self, memory: Memory) -> None:
         """Store `memory`. If the disk is full, the actors of this start still get it."""
         before, self.memory = self.memory, memory
+        with suppress(StartRefused, DiskFailed):
+            self.check_locked()
+            self._leave_timeline(before, memory.timeline)
         if memory != before:
             self.rewrite()
 

@@ -25,7 +25,7 @@ from protocol.errors import DiskFailed, StartRefused
 from protocol.files import is_mount
 from protocol.node import InitialCluster
 from protocol.sightings import Run, Sighting, Sightings
-from protocol.timeline import NO_TIMELINE, Origin, TimelineId
+from protocol.timeline import EMPTY_LINEAGE, NO_TIMELINE, Origin, TimelineId
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.versions import V0_4
 from raft.configuration import Configuration, MemberRecord
@@ -235,6 +235,27 @@ def test_log_in_wal_dir_stays_with_a_folder_that_is_marked_later(tmp_path: Path)
     write_mark(PosixDisk(tmp_path / "data"), "damaged.1", Unshared(0, 0, 0, "the copy has another history"))
     assert repair_with_wal_dir(tmp_path, None, has_caught_up=True)
     assert [*(tmp_path / "data" / "damaged.1" / "wal").glob("*.wal")]
+
+
+@pytest.mark.parametrize("after", [None, 7])
+@pytest.mark.parametrize("has_caught_up", [False, True])
+@pytest.mark.parametrize("how", ["repair", "recovery"])
+def test_old_data_is_marked_if_its_member_leaves_a_timeline_before_it_has_caught_up(
+    tmp_path: Path, how: str, after: int | None, *, has_caught_up: bool
+) -> None:
+    assert repair_with_wal_dir(tmp_path, after)
+    first, second = (EMPTY_LINEAGE[0].named(bits, 1).id for bits in (1, 2))
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.remember(directory.memory._replace(timeline=first, has_caught_up=has_caught_up))
+        if how == "recovery":
+            directory.remember(directory.memory._replace(timeline=second, has_caught_up=True))
+        else:
+            repair = granted(directory.store, None)
+            repair.joined = JoinedCluster(repair.joined.founding, repair.joined.member, second)
+            directory.repair(repair)
+    mark = read_mark(PosixDisk(tmp_path / "data"), "damaged.1")
+    assert (mark and mark.after) == (after if has_caught_up else 0)
 
 
 def attach_log(path: Path, owner: WalOwner, *, is_damaged: bool = False) -> TimelineId:
