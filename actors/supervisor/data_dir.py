@@ -534,6 +534,8 @@ class DataDirectory:
         assert joined is not None, "the repair was granted"
         self.check_locked()
         try:
+            if self._has_unknown_log(joined):
+                repair.damaged.unshared_after = 0
             if (mark := repair.unshared(disk, int(time.time()))) and any(map(disk.exists, DATA)):
                 mark_folder(disk, DATA, mark)  # only the old timeline shows that it is needed
             marked = self.read_log() if mark and repair.sightings.shown and disk.exists(STORE_DIR) else None
@@ -550,8 +552,8 @@ class DataDirectory:
             log = self._move_linked_log(mark, joined, supersedes=supersedes)
             story = repair.set_aside(disk, int(time.time()), supersedes=supersedes)
             kept = story.kept or (new_folder(disk) if log else "")
-            if log and not os.path.lexists(link := self.path / kept / WAL_DIR):
-                link.symlink_to(log)  # the comparison with the copy can still mark that folder
+            if log and not os.path.lexists(self.path / kept / WAL_DIR):
+                self._link_kept(log, mark, kept)  # the comparison with the copy can still mark that folder
             if not (log or exists(self.path / story.kept / WAL_DIR)):
                 self._mark_left_log(story.kept)
             if story.kept and exists(self.path / IDENTITY_FILE):
@@ -598,9 +600,17 @@ class DataDirectory:
         """Return whether the log in `wal_dir` was that of this directory. A fork or a peer can have the same flag."""
         if exists(self.path / IDENTITY_FILE) or not (found := self._read_any_log(self._log_parent / WAL_DIR)):
             return False
-        return found.is_of(joined.timeline) and all(
-            each.member != found.member for each in joined.founding.initial_members
-        )
+        may_be_ours = found.is_of(joined.timeline) or not found.configuration.timelines
+        return may_be_ours and all(each.member != found.member for each in joined.founding.initial_members)
+
+    def _has_unknown_log(self, joined: JoinedCluster) -> bool:
+        """Return whether no identity tells whose log a repair would move in `wal_dir`, and its timeline does not."""
+        log = self._log_parent / WAL_DIR if self._has_lost_link(joined) else self.path / WAL_DIR
+        if self.store != NO_STORE or log.resolve() == self.path.resolve() / WAL_DIR or not writers_of(log):
+            return False
+        found = self._read_any_log(log)
+        known = [each for each in (joined.timeline, self.memory.timeline) if each != NO_TIMELINE]
+        return not (found and any(map(found.is_of, known)))
 
     def _read_any_log(self, log: Path) -> LogSummary | None:
         with suppress(UnsupportedVersion):
@@ -616,7 +626,7 @@ class DataDirectory:
             if not (found and found.is_of(joined.timeline)):
                 disk, names = PosixDisk(log.parent), (log.name,)
                 mark = Unshared(0, min(writers), int(time.time()), f"{log} was the log of another directory")
-                self._link_marked(log.parent / mark_folder(disk, names, mark) / log.name, mark)
+                self._link_kept(log.parent / mark_folder(disk, names, mark) / log.name, mark)
                 move_aside(disk, names, mark, supersedes=False)
 
     def _mark_left_log(self, kept: str) -> None:
@@ -627,13 +637,13 @@ class DataDirectory:
             owner = found.configuration.members.get(found.member) if found else None
             if not found or (owner is not None and not set(owner.peer_urls).isdisjoint(self._own_urls)):
                 reason = f"{log} is an earlier log, and stays there"
-                self._link_marked(log.resolve(), Unshared(0, min(writers), int(time.time()), reason), kept)
+                self._link_kept(log.resolve(), Unshared(0, min(writers), int(time.time()), reason), kept)
 
-    def _link_marked(self, log: Path, mark: Unshared, folder: str = "") -> None:
-        """Link to a log from a marked folder: from `folder`, the one that has its store, or a new one."""
+    def _link_kept(self, log: Path, mark: Unshared | None, folder: str = "") -> None:
+        """Link to a log from `folder`, the marked one that has its store, or a new one. An earlier mark stays."""
         disk = PosixDisk(self.path)
-        folder = folder or folder_without_log(disk, mark.store) or new_folder(disk)
-        if read_mark(disk, folder) is None:
+        folder = folder or (mark and folder_without_log(disk, mark.store)) or new_folder(disk)
+        if mark and read_mark(disk, folder) is None:
             write_mark(disk, folder, mark)
         (self.path / folder / WAL_DIR).unlink(missing_ok=True)
         (self.path / folder / WAL_DIR).symlink_to(log)

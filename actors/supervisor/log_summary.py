@@ -26,8 +26,8 @@ class LogSummary(NamedTuple):
     """The last entry that it no longer has."""
 
     def is_of(self, timeline: TimelineId) -> bool:
-        """Return whether it can be a log of that timeline. One of cluster version 0.3 names none."""
-        return not self.configuration.timelines or may_be_same(self.configuration.timelines[-1].id, timeline)
+        """Return whether it is a log of that timeline, or empty. One of cluster version 0.3 does not tell."""
+        return not self.last or any(may_be_same(each.id, timeline) for each in self.configuration.timelines[-1:])
 
 
 def summarize_log(log: Path, founding: InitialCluster, *, has_times: bool = False) -> LogSummary | None:

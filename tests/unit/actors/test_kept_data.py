@@ -258,10 +258,11 @@ def test_old_data_is_marked_if_its_member_leaves_a_timeline_before_it_has_caught
     assert (mark and mark.after) == (after if has_caught_up else 0)
 
 
-def attach_log(path: Path, owner: WalOwner, *, is_damaged: bool = False) -> TimelineId:
+def attach_log(path: Path, owner: WalOwner, *, is_damaged: bool = False, is_of_0_3: bool = False) -> TimelineId:
     """Put another directory's log where the member has its own, and return its timeline."""
     shutil.rmtree(log := (path / "data" / "wal").resolve())
     logged = Configuration((1,), version=V0_4).branched(Origin.FORK, LOG_START, Index(0), 1 << 40, 0)
+    logged = Configuration((1,)) if is_of_0_3 else logged
     with closing(Wal.open(PosixDisk(log.parent), owner, 1 << 20)) as wal:
         for index in (Index(1), Index(2)):
             entry = Entry(Term(1), index, EntryKind.CONFIGURATION, logged.encode())
@@ -269,6 +270,26 @@ def attach_log(path: Path, owner: WalOwner, *, is_damaged: bool = False) -> Time
     for segment in log.glob("*.wal") if is_damaged else ():
         segment.write_bytes(segment.read_bytes().replace(logged.encode(), bytes(len(logged.encode())), 1))
     return logged.lineage[-1].id
+
+
+@pytest.mark.parametrize("kind", ["same timeline", "other timeline", "version 0.3"])
+@pytest.mark.parametrize("lost", ["identity", "directory"])
+def test_without_an_identity_a_log_is_marked_unless_it_has_the_timeline(tmp_path: Path, kind: str, lost: str) -> None:
+    data = tmp_path / "data"
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+    owner = WalOwner(directory.founding.cluster, MemberId(1), StoreId(77))
+    timeline = attach_log(tmp_path, owner, is_of_0_3=kind == "version 0.3")
+    (data / "identity.json").write_text("garbled") if lost == "identity" else shutil.rmtree(data)
+    repair = granted(0, None)
+    timeline = timeline if kind == "same timeline" else TimelineId(1 << 50)
+    repair.joined = JoinedCluster(repair.joined.founding, repair.joined.member, timeline)
+    with closing(opened(tmp_path)) as directory:
+        directory._take_lock()
+        directory.repair(repair)
+    marked = [writers_of(data / each / "wal").keys() for each in unshared_folders(PosixDisk(data))]
+    is_a_forks = (kind, lost) == ("other timeline", "directory")  # of another address, so it stays as it is
+    assert marked == [{77}] * (kind != "same timeline" and not is_a_forks)
 
 
 def test_log_of_another_cluster_stops_the_start_and_stays(tmp_path: Path) -> None:
