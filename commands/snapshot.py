@@ -22,10 +22,12 @@ from commands.inspect.show_wal import read_log
 from commands.restore import write_snapshot
 from commands.takeover.new_directory import node_directory
 from config.cluster import StorageConfig
-from protocol.entries import last_time
+from protocol.entries import is_configuration, last_time
 from protocol.errors import Corruption, StartRefused, StoreDamaged
 from protocol.files import exists
+from protocol.timeline import is_named, may_be_same
 from protocol.types import NO_MEMBER, ClusterId
+from raft.configuration import Configuration
 from storage.engine.rocksdb import RocksEngine
 from storage.mvcc.checksum import rows_checksum
 from storage.mvcc.store import MvccStore
@@ -64,7 +66,7 @@ def save_snapshot(directory: Path, file: Path, *, uses_log: bool = True, may_dif
             store = MvccStore(engine, ClusterId(0), NO_MEMBER)
             if log is None and not store.applied:
                 raise StartRefused(f"{directory}: its store is empty; save another member")
-            if log and not log.mark.index <= store.applied <= log.last_index:
+            if log and (store.applied < log.mark.index or contradicts(log, store)):
                 raise Corruption(f"{directory}: store and log do not belong together; save another member")
             commit = None
             if log:
@@ -102,6 +104,16 @@ def whole_log(directory: Path) -> Replay:
     if problem:
         raise StartRefused(f"{directory}: the log is not whole ({problem}). {remedy}")
     return reader.replay
+
+
+def contradicts(log: Replay, store: MvccStore) -> bool:
+    """Return whether the store has an entry or a timeline that the log's history lacks."""
+    tables = [log.mark.configuration, *(each.data for each in log.entries if is_configuration(each))]
+    timelines = Configuration.decode(tables[-1]).timelines if tables[-1] else ()
+    is_stranger = is_named(store.timeline) and not any(may_be_same(each.id, store.timeline) for each in timelines)
+    is_stranger &= store.applied != log.mark.index  # a restored store gets its timeline with the first entries
+    has_other_term = any(each.index == store.applied and each.term != store.term for each in log.entries)
+    return store.applied > log.last_index or has_other_term or is_stranger
 
 
 def _is_of_another(directory: Path) -> bool:

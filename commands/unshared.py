@@ -21,7 +21,7 @@ from actd.endpoints import default_directory
 from actors.supervisor.data_dir import IDENTITY_FILE, LOCK_FILE
 from commands.command import Command
 from commands.local_node import DataDir, member_directory
-from commands.snapshot import CHANGED_ROWS, copy_store, has_changed_rows, whole_log
+from commands.snapshot import CHANGED_ROWS, contradicts, copy_store, has_changed_rows, whole_log
 from config.cluster import StorageConfig
 from protocol.documents.history import V2_LEASE
 from protocol.entries import Entry, EntryKind, time_of
@@ -51,8 +51,8 @@ _WRITING: Final = (EntryKind.COMMANDS, EntryKind.LEASE_UPKEEP)
 _USE_ALL: Final = "With --all you get all its keys, and `actdctl import --dry-run` counts those that differ"
 
 
-class _LogEndsEarly(StartRefused):
-    """The store shows that there were later entries, so the log cannot stand in for it."""
+class _NoPair(StartRefused):
+    """The store has entries that the log lacks, so the log cannot stand in for it."""
 
 
 def export_writes(
@@ -77,7 +77,7 @@ def export_writes(
     log = whole_log(folder) if uses_log else None
     try:
         return _export(folder, file, after, log, uses_store=True, skips=skips)
-    except _LogEndsEarly:
+    except _NoPair:
         raise
     except (NodeError, OSError) as error:
         # A log that was never cut has everything, whatever is wrong with the store.
@@ -120,13 +120,12 @@ def _export(
 def _replay(store: MvccStore, log: Replay, after: int) -> int:
     """Apply the rest of the log, and return the revision that the store had at the index `after`."""
     first = log.entries[0].index if log.entries else log.last_index + 1
-    is_other = any(each.index == store.applied and each.term != store.term for each in log.entries)
-    if store.applied > log.last_index:
-        raise _LogEndsEarly(
-            f"the old log ends at entry {log.last_index}, and the store has applied {store.applied}. With "
-            "--without-log you get all keys of the store"
+    if contradicts(log, store):
+        raise _NoPair(
+            f"store and log do not belong together: the log, which ends at entry {log.last_index}, lacks the store's "
+            f"entry {store.applied}. With --without-log you get the keys of the store; without that folder, of the log"
         )
-    if is_other or store.applied < first - 1:
+    if store.applied < first - 1:
         raise Corruption("store and log do not belong together")
     shared = _earlier_revision(store, log.entries, after) if 0 < after < store.applied else store.revision
     with progress("entries", len(log.entries)) as show:

@@ -15,8 +15,9 @@ from actd.ctl.transfer import _Plan, _read
 from actors.supervisor.repair import DATA
 from commands import unshared
 from config.cluster import StorageConfig
+from protocol import timeline
 from protocol.commands import CommandKind, Origin, encode_batch
-from protocol.entries import Entry, EntryKind, HardState, LogMark, with_time
+from protocol.entries import LOG_START, Entry, EntryKind, HardState, LogMark, with_time
 from protocol.protobuf import rpc_pb2 as rpc
 from protocol.types import NO_MEMBER, ClusterId, Index, MemberId, StoreId, Term
 from protocol.v2 import V2Action, V2Command, encode_v2_command
@@ -179,10 +180,15 @@ def test_export_that_would_not_be_exact_is_refused_unless_the_log_was_never_cut(
     assert exported(old_data(tmp_path, 100, **(options | {"cut": 0}))) == UNSHARED
 
 
-def test_store_of_another_history_is_not_continued_with_the_log(tmp_path: Path) -> None:
-    folder = old_data(tmp_path, 2)
+@pytest.mark.parametrize("cut", [0, 1])
+@pytest.mark.parametrize("other", ["term", "timeline"])
+def test_store_of_another_history_is_not_continued_with_the_log(tmp_path: Path, other: str, cut: int) -> None:
+    folder = old_data(tmp_path, 2, cut=cut)
+    forked = Configuration((1,), version=V0_4).branched(timeline.Origin.FORK, LOG_START, Index(0), 1 << 40, 1)
+    last = Entry(Term(1), Index(3), EntryKind.CONFIGURATION, forked.encode())
     with closing(RocksEngine(folder, "store", StorageConfig())) as engine:
-        MvccStore(engine, ClusterId(1), NO_MEMBER).apply(entry(3, "other=1", 1003)._replace(term=Term(9)))
+        store = MvccStore(engine, ClusterId(1), NO_MEMBER)
+        store.apply(entry(3, "other=1", 1003)._replace(term=Term(9)) if other == "term" else last)
         engine.flush()
     assert "do not belong together" in refusal(folder, "--all")
 
