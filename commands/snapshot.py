@@ -15,7 +15,7 @@ from typing import Annotated, Final
 import typer
 
 from actors.applier.damage import DIFFERS_FILE
-from actors.supervisor.data_dir import IDENTITY_FILE, stopped_member
+from actors.supervisor.data_dir import IDENTITY_FILE, read_timeline, stopped_member
 from actors.supervisor.repair import writers_of
 from commands.command import Command
 from commands.inspect.show_wal import read_log
@@ -24,8 +24,8 @@ from commands.takeover.new_directory import node_directory
 from config.cluster import StorageConfig
 from protocol.entries import is_configuration, last_time
 from protocol.errors import Corruption, StartRefused, StoreDamaged
-from protocol.files import exists
-from protocol.timeline import is_named, may_be_same
+from protocol.files import exists, is_symlink
+from protocol.timeline import NO_TIMELINE, Lineage, is_named, may_be_same, timeline_ends
 from protocol.types import NO_MEMBER, ClusterId
 from raft.configuration import Configuration
 from storage.engine.rocksdb import RocksEngine
@@ -94,8 +94,8 @@ def whole_log(directory: Path) -> Replay:
     reader, _ = read_log(directory)
     problem = reader.problems[0] if reader.problems else "" if reader.segments else "there is none"
     remedy = "With --without-log you get the store alone, which after a crash can lack all recent writes"
-    if not problem and _is_of_another(directory):
-        problem, remedy = f"another directory than that of {IDENTITY_FILE} has written it", f"Mount its own. {remedy}"
+    if not problem and _is_of_another(directory, reader.replay):
+        problem, remedy = "another directory, or a clone of this one, has written it", f"Mount its own. {remedy}"
     if not problem:
         newest, note = reader.segments[-1], directory / END_FILE
         assert newest.head is not None, "only segments with a head are kept"
@@ -108,16 +108,24 @@ def whole_log(directory: Path) -> Replay:
 
 def contradicts(log: Replay, store: MvccStore) -> bool:
     """Return whether the store has an entry or a timeline that the log's history lacks."""
-    tables = [log.mark.configuration, *(each.data for each in log.entries if is_configuration(each))]
-    timelines = Configuration.decode(tables[-1]).timelines if tables[-1] else ()
-    is_stranger = is_named(store.timeline) and not any(may_be_same(each.id, store.timeline) for each in timelines)
+    ends = timeline_ends(_timelines(log), log.last_index)
+    is_ours = any(may_be_same(store.timeline, timeline) and store.applied <= end for timeline, end in ends)
+    is_stranger = is_named(store.timeline) and not is_ours
     is_stranger &= store.applied != log.mark.index  # a restored store gets its timeline with the first entries
     has_other_term = any(each.index == store.applied and each.term != store.term for each in log.entries)
     return store.applied > log.last_index or has_other_term or is_stranger
 
 
-def _is_of_another(directory: Path) -> bool:
+def _timelines(log: Replay) -> Lineage:
+    table = [log.mark.configuration, *(each.data for each in log.entries if is_configuration(each))][-1]
+    return Configuration.decode(table).timelines if table else ()
+
+
+def _is_of_another(directory: Path, log: Replay) -> bool:
     """A log can have a volume of its own, and indexes and terms do not show whose it is."""
+    timeline = read_timeline(directory) if is_symlink(directory / WAL_DIR) else NO_TIMELINE
+    if is_named(timeline) and any(not may_be_same(timeline, each.id) for each in _timelines(log)[-1:]):
+        return True
     with suppress(OSError, ValueError, KeyError, TypeError):
         own = int(json.loads((directory / IDENTITY_FILE).read_bytes())["store"], 16)
         return any(writer != own for writer in writers_of(directory / WAL_DIR))

@@ -763,15 +763,21 @@ class DataDirectory:
         return Incarnation(self._incarnation)
 
     def _check_as_new_as_log(self) -> None:
-        """Nobody else can tell, because a member with its whole log only looks slow."""
+        """Refuse a linked log that has run without this directory: later, or as a clone's on another timeline.
+
+        Nobody else can tell, because a member with its whole log only looks slow.
+        """
         with suppress(OSError, ValueError):
             log = self.path / WAL_DIR
             store, incarnation = (log / LAST_START_FILE).read_text().split()
-            if is_symlink(log) and int(store, 16) == self.store and int(incarnation) > self._incarnation:
-                raise StartRefused(
-                    f"{self.path}: is older than its log; mount its volume, or if that is lost, remove "
-                    f"{log / LAST_START_FILE}"
-                )
+            if not is_symlink(log) or int(store, 16) != self.store or int(incarnation) == self._incarnation:
+                return
+            remedy = f"mount the right volume, or if that is lost, remove {log / LAST_START_FILE}"
+            found = self._read_any_log(log) if is_named(self.memory.timeline) else None
+            if found and not found.is_of(self.memory.timeline):
+                raise StartRefused(f"{log.resolve()}: is a log of another timeline, such as a clone's; {remedy}")
+            if int(incarnation) > self._incarnation:
+                raise StartRefused(f"{self.path}: is older than its log; {remedy}")
 
     def remember_incarnation(self, used: Incarnation) -> None:
         """Let later incarnations be higher than `used`. If the disk is full, the next one stores that."""

@@ -15,7 +15,7 @@ from test_data_dir import config
 
 from actors.applier.damage import UNDECIDED_FILE, OwnDamage
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
+from actors.supervisor.data_dir import LAST_START_FILE, DataDirectory, check_movable, new_store_id
 from actors.supervisor.repair import Repair, writers_of
 from commands import unshared
 from commands.snapshot import whole_log
@@ -290,6 +290,21 @@ def test_without_an_identity_a_log_is_marked_unless_it_has_the_timeline(tmp_path
     marked = [writers_of(data / each / "wal").keys() for each in unshared_folders(PosixDisk(data))]
     is_a_forks = (kind, lost) == ("other timeline", "directory")  # of another address, so it stays as it is
     assert marked == [{77}] * (kind != "same timeline" and not is_a_forks)
+
+
+def test_log_of_a_clone_with_another_timeline_is_neither_started_nor_saved(tmp_path: Path) -> None:
+    with closing(opened(tmp_path)) as directory:
+        directory.open()
+        directory.next_incarnation()
+        at_cloning = (note := tmp_path / "data" / "wal" / LAST_START_FILE).read_text()
+        directory.next_incarnation()
+        directory.remember(directory.memory._replace(timeline=EMPTY_LINEAGE[0].named(1, 1).id))
+    attach_log(tmp_path, WalOwner(directory.founding.cluster, directory.member, directory.store))
+    note.write_text(at_cloning)
+    with closing(opened(tmp_path)) as directory, pytest.raises(StartRefused, match="another timeline"):
+        directory.open()
+    with pytest.raises(StartRefused, match="a clone"):
+        whole_log(tmp_path / "data")
 
 
 def test_log_of_another_cluster_stops_the_start_and_stays(tmp_path: Path) -> None:
