@@ -15,7 +15,8 @@ from typing import Annotated, Final
 import typer
 
 from actors.applier.damage import DIFFERS_FILE
-from actors.supervisor.data_dir import IDENTITY_FILE, read_timeline, stopped_member
+from actors.supervisor.data_dir import IDENTITY_FILE, stopped_member
+from actors.supervisor.last_start import has_run_apart
 from actors.supervisor.repair import writers_of
 from commands.command import Command
 from commands.inspect.show_wal import read_log
@@ -24,8 +25,8 @@ from commands.takeover.new_directory import node_directory
 from config.cluster import StorageConfig
 from protocol.entries import is_configuration, last_time
 from protocol.errors import Corruption, StartRefused, StoreDamaged
-from protocol.files import exists, is_symlink
-from protocol.timeline import NO_TIMELINE, Lineage, is_named, may_be_same, timeline_ends
+from protocol.files import exists
+from protocol.timeline import is_named, may_be_same, timeline_ends
 from protocol.types import NO_MEMBER, ClusterId
 from raft.configuration import Configuration
 from storage.engine.rocksdb import RocksEngine
@@ -94,8 +95,11 @@ def whole_log(directory: Path) -> Replay:
     reader, _ = read_log(directory)
     problem = reader.problems[0] if reader.problems else "" if reader.segments else "there is none"
     remedy = "With --without-log you get the store alone, which after a crash can lack all recent writes"
-    if not problem and _is_of_another(directory, reader.replay):
-        problem, remedy = "another directory, or a clone of this one, has written it", f"Mount its own. {remedy}"
+    if not problem and _is_of_another(directory):
+        problem, remedy = (
+            "it has last run with another directory, or with a copy of this one",
+            f"Mount its own. {remedy}",
+        )
     if not problem:
         newest, note = reader.segments[-1], directory / END_FILE
         assert newest.head is not None, "only segments with a head are kept"
@@ -108,7 +112,8 @@ def whole_log(directory: Path) -> Replay:
 
 def contradicts(log: Replay, store: MvccStore) -> bool:
     """Return whether the store has an entry or a timeline that the log's history lacks."""
-    ends = timeline_ends(_timelines(log), log.last_index)
+    table = [log.mark.configuration, *(each.data for each in log.entries if is_configuration(each))][-1]
+    ends = timeline_ends(Configuration.decode(table).timelines if table else (), log.last_index)
     is_ours = any(may_be_same(store.timeline, timeline) and store.applied <= end for timeline, end in ends)
     is_stranger = is_named(store.timeline) and not is_ours
     is_stranger &= store.applied != log.mark.index  # a restored store gets its timeline with the first entries
@@ -116,19 +121,12 @@ def contradicts(log: Replay, store: MvccStore) -> bool:
     return store.applied > log.last_index or has_other_term or is_stranger
 
 
-def _timelines(log: Replay) -> Lineage:
-    table = [log.mark.configuration, *(each.data for each in log.entries if is_configuration(each))][-1]
-    return Configuration.decode(table).timelines if table else ()
-
-
-def _is_of_another(directory: Path, log: Replay) -> bool:
+def _is_of_another(directory: Path) -> bool:
     """A log can have a volume of its own, and indexes and terms do not show whose it is."""
-    timeline = read_timeline(directory) if is_symlink(directory / WAL_DIR) else NO_TIMELINE
-    if is_named(timeline) and any(not may_be_same(timeline, each.id) for each in _timelines(log)[-1:]):
-        return True
     with suppress(OSError, ValueError, KeyError, TypeError):
-        own = int(json.loads((directory / IDENTITY_FILE).read_bytes())["store"], 16)
-        return any(writer != own for writer in writers_of(directory / WAL_DIR))
+        known, log = json.loads((directory / IDENTITY_FILE).read_bytes()), directory / WAL_DIR
+        own = int(known["store"], 16)
+        return any(writer != own for writer in writers_of(log)) or has_run_apart(log, own, known.get("starts", []))
     return False
 
 

@@ -28,6 +28,7 @@ from pydantic import TypeAdapter
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
+from actors.supervisor.last_start import has_run_apart, last_start, note_last_start
 from actors.supervisor.log_summary import LogSummary, summarize_log
 from actors.supervisor.member_note import MEMBER_PATH, MemberPath, check_member_path, place_note
 from actors.supervisor.presence import show_presence
@@ -68,9 +69,6 @@ from storage.volumes import RESERVE_FILE
 from storage.wal.end import END_FILE
 from storage.wal.reader import WAL_DIR
 from storage.wal.writer import PARTIAL_DIR, Wal, WalOwner
-
-LAST_START_FILE: Final = "last_start"
-"""In a log on another volume: the id of its data directory, and the last incarnation."""
 
 TIMELINE_FILE: Final = "timeline"
 FORCED_FILE: Final = "forced"
@@ -336,7 +334,7 @@ class DataDirectory:
         """A repair or a fork has given the node its identity, so the configuration has another one."""
         self._is_version_checked = False
         """The last start was of a release with the same oldest cluster version. Each start writes the file anew."""
-        self._incarnation = 0
+        self._incarnation, self._starts = 0, list[str]()
         self.write_error = ""
         """Why the disk has refused something that it should remember. Then `rewrite` is to be repeated."""
         self._member_path = MemberPath.NOTHING
@@ -704,7 +702,7 @@ class DataDirectory:
             cluster, member = ClusterId(int(known["cluster"], 16)), MemberId(int(known["member"], 16))
             initial_members = tuple(_founder(entry) for entry in known.get("founders", ()))
             self.store = StoreId(int(known["store"], 16))
-            self._incarnation = int(known["incarnation"])
+            self._incarnation, self._starts = int(known["incarnation"]), list(map(str, known.get("starts", ())))
             self._member_path = MemberPath(known.get("member_path", MemberPath.NOTHING))
             self.peers = tuple(map(str, known.get("peers", ())))
             self.voters = tuple(int(each, 16) for each in known.get("voters", ()))
@@ -727,7 +725,11 @@ class DataDirectory:
         except (ValueError, KeyError, TypeError) as error:
             raise Damaged(Damage.LOG, f"{identity}: not readable as an identity: {error}") from error
         check_links(self.path, last_path)
-        self._check_as_new_as_log()
+        if has_run_apart(self.path / WAL_DIR, self.store, self._starts):
+            raise StartRefused(
+                f"{self.path} and its log in {(self.path / WAL_DIR).resolve()} have not last run together: one is "
+                "older, or a clone's. Mount the right volumes; if one is lost, see docs/repair.md, By hand"
+            )
         if self._incarnation > 0:
             # An older copy of the directory must not use a number again: its requests would pass for duplicates.
             by_clock = min(int(time.time()) - INCARNATION_EPOCH_S, INCARNATION_BY_CLOCK_MAX)
@@ -756,28 +758,10 @@ class DataDirectory:
     def next_incarnation(self) -> Incarnation:
         """Return a new incarnation number. It is on disk when this returns."""
         self._incarnation += 1
+        self._starts = [last_start(self.path / WAL_DIR, self.store), secrets.token_hex(8)]
         self._write()
-        if is_symlink(log := self.path / WAL_DIR):
-            with suppress(OSError):
-                (log / LAST_START_FILE).write_text(f"{self.store:x} {self._incarnation}")
+        note_last_start(self.path / WAL_DIR, self.store, self._starts[-1])
         return Incarnation(self._incarnation)
-
-    def _check_as_new_as_log(self) -> None:
-        """Refuse a linked log that has run without this directory: later, or as a clone's on another timeline.
-
-        Nobody else can tell, because a member with its whole log only looks slow.
-        """
-        with suppress(OSError, ValueError):
-            log = self.path / WAL_DIR
-            store, incarnation = (log / LAST_START_FILE).read_text().split()
-            if not is_symlink(log) or int(store, 16) != self.store or int(incarnation) == self._incarnation:
-                return
-            remedy = f"mount the right volume, or if that is lost, remove {log / LAST_START_FILE}"
-            found = self._read_any_log(log) if is_named(self.memory.timeline) else None
-            if found and not found.is_of(self.memory.timeline):
-                raise StartRefused(f"{log.resolve()}: is a log of another timeline, such as a clone's; {remedy}")
-            if int(incarnation) > self._incarnation:
-                raise StartRefused(f"{self.path}: is older than its log; {remedy}")
 
     def remember_incarnation(self, used: Incarnation) -> None:
         """Let later incarnations be higher than `used`. If the disk is full, the next one stores that."""
@@ -849,6 +833,7 @@ class DataDirectory:
                 "made_for": self._made_for,
                 "store": f"{self.store:x}",
                 "incarnation": self._incarnation,
+                "starts": self._starts,
                 "member_path": self._member_path,
                 "was_replaced": self._was_replaced,
                 "oldest_version": OLDEST,

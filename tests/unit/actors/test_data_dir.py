@@ -398,7 +398,7 @@ def test_directory_that_is_older_than_its_log_on_another_volume_is_refused(tmp_p
 
     older, _ = start(), start()
     identity.write_bytes(older)
-    with pytest.raises(StartRefused, match="older than its log"):
+    with pytest.raises(StartRefused, match="have not last run together"):
         start()
     (identity.parent / "wal" / "last_start").unlink()
     start()

@@ -5,7 +5,7 @@ import json
 import os
 import random
 import shutil
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import count
 from pathlib import Path
 from unittest import mock
@@ -15,7 +15,7 @@ from test_data_dir import config
 
 from actors.applier.damage import UNDECIDED_FILE, OwnDamage
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.data_dir import LAST_START_FILE, DataDirectory, check_movable, new_store_id
+from actors.supervisor.data_dir import DataDirectory, check_movable, new_store_id
 from actors.supervisor.repair import Repair, writers_of
 from commands import unshared
 from commands.snapshot import whole_log
@@ -292,19 +292,39 @@ def test_without_an_identity_a_log_is_marked_unless_it_has_the_timeline(tmp_path
     assert marked == [{77}] * (kind != "same timeline" and not is_a_forks)
 
 
-def test_log_of_a_clone_with_another_timeline_is_neither_started_nor_saved(tmp_path: Path) -> None:
-    with closing(opened(tmp_path)) as directory:
-        directory.open()
-        directory.next_incarnation()
-        at_cloning = (note := tmp_path / "data" / "wal" / LAST_START_FILE).read_text()
-        directory.next_incarnation()
-        directory.remember(directory.memory._replace(timeline=EMPTY_LINEAGE[0].named(1, 1).id))
-    attach_log(tmp_path, WalOwner(directory.founding.cluster, directory.member, directory.store))
-    note.write_text(at_cloning)
-    with closing(opened(tmp_path)) as directory, pytest.raises(StartRefused, match="another timeline"):
-        directory.open()
-    with pytest.raises(StartRefused, match="a clone"):
-        whole_log(tmp_path / "data")
+@pytest.mark.parametrize("swapped", ["data", "ssd"])
+@pytest.mark.parametrize(("clones_starts", "own_starts"), [(1, 0), (1, 1), (2, 1), (1, 3), (0, 2)])
+def test_volume_of_a_clone_is_neither_started_nor_saved(
+    tmp_path: Path, swapped: str, clones_starts: int, own_starts: int
+) -> None:
+    machine = tmp_path / "machine"
+
+    def start(times: int) -> None:
+        with closing(opened(machine)) as directory:
+            directory.open()
+            for _ in range(2 * times):  # the gateway has its own
+                directory.next_incarnation()
+
+    start(1)
+    shutil.copytree(machine, tmp_path / "original", symlinks=True)
+    start(clones_starts)
+    machine.rename(tmp_path / "clone")
+    (tmp_path / "original").rename(machine)
+    start(own_starts)
+    shutil.rmtree(machine / swapped)
+    (tmp_path / "clone" / swapped).rename(machine / swapped)
+    with pytest.raises(StartRefused, match="have not last run together"):
+        start(0)
+    with pytest.raises(StartRefused, match="a copy of this one"):
+        whole_log(machine / "data")
+
+
+def test_log_whose_disk_refuses_the_note_of_a_start_stays_that_of_its_directory(tmp_path: Path) -> None:
+    for is_refused in (False, True, True, True, False):
+        refusing = mock.patch("actors.supervisor.last_start.replace_file", side_effect=OSError(28, "full"))
+        with closing(opened(tmp_path)) as directory, refusing if is_refused else nullcontext():
+            directory.open()
+            directory.next_incarnation()
 
 
 def test_log_of_another_cluster_stops_the_start_and_stays(tmp_path: Path) -> None:
