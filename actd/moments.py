@@ -61,12 +61,14 @@ def aware(moment: datetime, zone: tzinfo | None = None) -> datetime:
     Raises:
         ValueError: it is a local time that occurs twice or not at all, because the clocks were changed.
     """
-    if moment.tzinfo:
+    # `fold` does not settle it, because it is 0 by default and after any arithmetic.
+    both = [moment.replace(fold=fold, tzinfo=moment.tzinfo or zone) for fold in (0, 1)]
+    if moment.tzinfo and both[0].utcoffset() == both[1].utcoffset():
         return moment
-    one, other = (moment.replace(fold=fold, tzinfo=zone).astimezone() for fold in (0, 1))
+    one, other = (each.astimezone() for each in both)
     if one != other:
         choices = " or ".join(each.isoformat(" ") for each in sorted((one, other)))
-        raise ValueError(f"the local time {moment} occurs twice or not at all; give its zone, as in {choices}")
+        raise ValueError(f"the local time {moment} occurs twice or not at all; give its offset, as in {choices}")
     return one
 
 

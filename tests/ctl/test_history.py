@@ -20,7 +20,7 @@ from actd import AsyncClient, Client, Compacted, Delete, Put, RequestRefused, Un
 from actd.calls import Call, expiring
 from actd.ctl import history
 from actd.ctl.failure import Exit
-from actd.moments import parse_moment
+from actd.moments import aware, parse_moment
 from actd.results import Member
 from actd.watch import AsyncWatch
 from protocol.documents.history import CHANGES
@@ -329,6 +329,16 @@ def test_time_in_the_zone_of_a_browser_is_exact_or_refused(text: str, utc: str) 
     else:
         with pytest.raises(ValueError, match="twice or not at all"):
             parse_moment(text, now, zone)
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+@pytest.mark.parametrize("text", ["2026-10-25 02:30", "2026-03-29 02:30"])
+def test_datetime_that_its_own_zone_has_twice_or_never_is_refused(text: str, fold: int) -> None:
+    moment = datetime.fromisoformat(text).replace(tzinfo=ZoneInfo("Europe/Berlin"), fold=fold)
+    with pytest.raises(ValueError, match="twice or not at all"):
+        aware(moment)
+    for exact in (moment.replace(hour=3), moment.astimezone(UTC), datetime.min.replace(tzinfo=UTC)):
+        assert aware(exact) is exact
 
 
 @pytest.mark.parametrize("text", ["2026-12-29 14.05", "2026-12-29-14-05", "14:05.30", "2026-12-29 1405", "1:05+0299"])
