@@ -43,6 +43,15 @@ def gaps_of(history: History) -> list[Gap]:
     return sorted(gaps, key=lambda gap: gap.after)
 
 
+def may_be_unsure(history: History, unix_ms: int) -> bool:
+    """Return whether a time can be in a gap or doubtful, so that a replay refuses it."""
+    earlier = [point for point in history.points if point.unix_ms <= unix_ms]
+    return any(point.is_doubtful for point in earlier[-1:]) or any(
+        history.latest_ms(gap.after) <= unix_ms and (gap.before is None or unix_ms < gap.before.unix_ms)
+        for gap in gaps_of(history)
+    )
+
+
 def _new_epochs(points: list[Point]) -> Iterator[Gap]:
     for at, (last, first) in enumerate(pairwise(points), 1):
         if first.term != last.term or first.doubts > last.doubts + last.is_doubtful:

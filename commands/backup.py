@@ -25,7 +25,7 @@ from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.clocks import clock_error_text, errors_of, measurements, unmeasured, without_note
-from backup.gaps import gaps_of
+from backup.gaps import gaps_of, may_be_unsure
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -142,6 +142,9 @@ class Source:
             typer.echo("warning: --to is refused if that is a time of cluster version 0.3", err=True)
         elif problem := clock_error_text(self._history, self._target):
             typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
+        if self._target.unix_ms is not None and may_be_unsure(self._history, self._target.unix_ms):
+            near = "that time is in or near a gap or a doubtful time, and only the log has their bounds"
+            typer.echo(f"warning: {near}; --to is refused if it is within them", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "

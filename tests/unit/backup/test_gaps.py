@@ -1,6 +1,7 @@
 """A time for which writes may be missing is refused, as is each of cluster version 0.3; `backup list` shows why."""
 
 import json
+from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
@@ -9,7 +10,7 @@ from test_archive import HOUR_MS, World
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
 from backup.catalog import ArchiveError, OutOfReach
-from commands.backup import list_generations
+from commands.backup import Source, list_generations
 from protocol.commands import EMPTY_BATCH
 from protocol.documents.history import Time
 from protocol.documents.rpc import encode
@@ -155,3 +156,47 @@ def test_list_shows_a_start_that_nothing_has_followed_and_a_rollback(capsys: pyt
     text, document = listed(world, capsys)
     assert [(gap["after"]["revision"], gap["before"]) for gap in document["gaps"]] == [(4, None)]
     assert (document["lacks"], "last entries of generation 7" in text) == ([7], True)
+
+
+def plan_warns(world: World, unix_ms: int, capsys: pytest.CaptureFixture[str]) -> bool:
+    with mock.patch("commands.backup.open_archive", return_value=world.archive):
+        to = datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat()
+        Source("", to, None, world.generation.began_ms).print_plan()
+    return "near a gap" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("cause", ["start", "start within a file", "jump", "doubt", "step back", "force"])
+def test_plan_warns_of_each_time_that_only_the_replay_refuses(cause: str, capsys: pytest.CaptureFixture[str]) -> None:
+    world = world_at(V0_4)
+    world.measure(0)
+    first_ms = world.now_ms
+    world.seconds(20)
+    if cause == "start":
+        restart(world)
+    elif cause == "start within a file":
+        world.unix_ms, world.term = world.now_ms + 9000, world.term + 1
+        apply_without_time(world, EntryKind.NOOP)
+    elif cause == "force":
+        forced = Configuration((1,), version=V0_4).branched(Origin.FORCE, LOG_START, 0, 1, 1)
+        apply_without_time(world, EntryKind.CONFIGURATION, forced.encode())
+        world.copy()
+        world.unix_ms += 9000
+    else:
+        world.unix_ms += {"jump": 60_000, "doubt": 0, "step back": -8000}[cause]
+        if cause == "jump":
+            apply_without_time(world, EntryKind.COMMANDS, with_time(EMPTY_BATCH, world.now_ms, has_jumped=True))
+        world.is_doubtful = True
+        world.seconds(3)
+        world.is_doubtful = False
+    world.seconds(20)
+    world.measure(0)
+    refused = []
+    for unix_ms in range(first_ms + 500, world.now_ms, 1000):
+        try:
+            world.restore(unix_ms=unix_ms)
+        except ArchiveError:
+            refused.append(unix_ms)
+    assert refused
+    assert [unix_ms for unix_ms in refused if not plan_warns(world, unix_ms, capsys)] == []
+    assert not plan_warns(world, world.now_ms - 500, capsys)
+    assert plan_warns(world, first_ms + 500, capsys) == (first_ms + 500 in refused)
