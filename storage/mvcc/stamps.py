@@ -208,7 +208,7 @@ class StampWriter:
 
     def _undo_leap(self, unix_ms: int, compacted: int) -> bool:
         """Doubt all since a leap that explains why the time has gone back so far; return whether there is one."""
-        leaps = self._steps(LEAP_KEY)
+        leaps = self._steps(LEAP_KEY) or self._leap_before_rise(unix_ms, compacted)
         for at, leap in enumerate(leaps):
             if leap.from_ms <= unix_ms < leap.to_ms:
                 if any(each.to_ms == leap.to_ms and unix_ms < each.from_ms for each in self._steps(FLOOR_KEY)):
@@ -232,6 +232,17 @@ class StampWriter:
                 self._take_back(start.from_ms, compacted)
                 return True
         return False
+
+    def _leap_before_rise(self, unix_ms: int, compacted: int) -> list[Leap]:
+        """Return the leap over `unix_ms` if the store's time is still that of version 0.3, which has noted none."""
+        engine, oldest = self._unwritten.engine, max(compacted, 1)
+        if (rise := engine.get(RISE_KEY)) is None or self._steps(JUMP_KEY):  # the first sure time notes a step
+            return []
+        revision, _ = _RISE.unpack(rise)
+        self._unwritten.changes[RISE_KEY] = _RISE.pack(revision, unix_ms)
+        last = _last_by(engine, unix_ms, oldest - 1, revision)
+        from_ms = (_earliest_ms(engine, last) if last >= oldest else 0) or max(unix_ms - ZONES_MS, 1)
+        return [Leap(max(last + 1, 2), from_ms, self.unix_ms)]
 
     def begin_gap(self, revision: int) -> None:
         """Let no time until the next sure one name a revision, because writes after `revision` can be lost."""

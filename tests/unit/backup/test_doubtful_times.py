@@ -17,7 +17,7 @@ from protocol.commands import EMPTY_BATCH
 from protocol.entries import LOG_START, EntryKind, with_time
 from protocol.errors import ClientError
 from protocol.timeline import Origin
-from protocol.versions import V0_3
+from protocol.versions import NEWEST, V0_3, Version
 from raft.configuration import Configuration
 from storage.bbolt import BoltFile
 from storage.mvcc.records import LINEAGE_KEY
@@ -33,10 +33,10 @@ YEAR_MS = 365 * 24 * HOUR_MS
 class Story:
     """Writes a second apart, with the true time of each revision."""
 
-    def __init__(self, *, is_upgraded: bool = False) -> None:
+    def __init__(self, *, is_upgraded: bool = False, version: Version = NEWEST) -> None:
         self.world = World(version=V0_3)
         self.true_ms, self.world.unix_ms = self.world.unix_ms, None
-        self.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+        self.world.apply(EntryKind.CONFIGURATION, Configuration((1,), version=version).encode())
         if not is_upgraded:
             self.world.apply(EntryKind.COMMANDS, with_time(EMPTY_BATCH, self.true_ms + 1))
         self.made_ms = {self.world.store.revision: self.true_ms}
@@ -573,3 +573,39 @@ def test_an_undone_leap_makes_no_time_sure_that_was_doubted_before_it() -> None:
     story.write(2, -600_000)
     story.write(3)
     assert story.world.store.revision - 1 in story.check()
+
+
+def upgraded_after(error_ms: int, *, is_compacted: bool = False) -> Story:
+    """Return a story whose revision 4 had a wrong clock at version 0.3, which never lets a time go back."""
+    story = Story(is_upgraded=True, version=V0_3)
+    story.write(1)
+    story.write(1, error_ms)
+    story.write(1, max(error_ms - 1000, 0))
+    if is_compacted:
+        story.world.compact(5)
+    story.world.unix_ms = None
+    story.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+    return story
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("doubtful", [0, 2])
+def test_a_clock_that_was_far_ahead_at_version_0_3_spoils_no_later_time(doubtful: int, *, is_compacted: bool) -> None:
+    story = upgraded_after(YEAR_MS, is_compacted=is_compacted)
+    story.write(doubtful, is_doubtful=True)
+    story.write(2)
+    story.world.copy()
+    story.write(2)
+    story.made_ms = {revision: at for revision, at in story.made_ms.items() if revision > 5 or not is_compacted}
+    assert story.check()[-2:] == [7 + doubtful, 8 + doubtful]
+    assert not story.world.store.doubts % 2
+
+
+@pytest.mark.parametrize("earlier", [0, 1])
+def test_a_clock_that_is_far_behind_after_the_rise_answers_nothing_once_it_is_set(earlier: int) -> None:
+    story = upgraded_after(0)
+    story.write(earlier)
+    story.write(2, -YEAR_MS)
+    assert story.world.store.doubts % 2 == earlier, "a sure time of version 0.4 is not given up"
+    story.write(4)
+    assert story.check()[-1] == story.world.store.revision - 1
