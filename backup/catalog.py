@@ -458,19 +458,23 @@ class History:
     def learn_times(self, child: History) -> None:
         """Take the doubts of a later generation, whose clock can show that this one was ahead.
 
-        Those of a branch count only if it has begun before the time of its branch point. None count if this one has
-        run beside it: then it has a clock of its own to contradict, and a drill must not spoil its times.
+        All those of its own timeline count, and those of a branch only if it has begun before the time of its branch
+        point. None count if this one has run beside it: then it has a clock of its own to contradict, and a drill must
+        not spoil its times.
         """
         later = child.timelines_after(self)
-        if not later or self.has_run_beside(child):
+        if self.has_run_beside(child):
             return
-        shared = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
-        branch_ms = (later[0].branch_ms if later[0].origin == Origin.RESTORE else 0) or shared.unix_ms
-        began_ms, told = min(later[0].unix_ms or branch_ms, child.generation.began_ms), {}
+        index = later[0].branch.index if later else child.points[0].index if child.points else 0
+        branch_ms = max((point for point in self.points if point.index <= index), default=NOWHERE).unix_ms
+        began_ms, told = child.generation.began_ms, {}
+        for first in later[:1]:
+            branch_ms = (first.branch_ms if first.origin == Origin.RESTORE else 0) or branch_ms
+            began_ms = min(first.unix_ms or branch_ms, began_ms)
         error_ms = branch_ms - began_ms
         is_contradicted = error_ms > STEP_MS_MAX
         if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
-            continues = child.continues(self)
+            continues = not later or child.continues(self)
             told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
         if is_contradicted:
             since_ms = began_ms
@@ -740,9 +744,10 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self.has_newer = has_newer
-        for history in reversed(self.with_data()):
-            if parent := self.parent(history)[0]:
-                parent.learn_times(history)
+        # Each passes on what it has learnt. Terms tell the order, because a wrong clock can have given the names.
+        for history in sorted(self.with_data(), key=lambda each: min(each.points, default=each.end).term)[::-1]:
+            for earlier in self.earlier(history):
+                earlier.learn_times(history)
 
     def with_data(self) -> list[History]:
         """Return the generations that have a valid copy or log file."""
@@ -828,12 +833,23 @@ class Catalog:
         return [each for each in self.histories.values() if each.is_lost and is_later(each)]
 
     def parent(self, history: History) -> tuple[History | None, Timeline | None]:
-        """Return the nearest generation of an earlier timeline, and the timeline that has branched from it."""
+        """Return the nearest generation of an earlier timeline, and the timeline that has branched from it.
+
+        Of several it is the last one that has begun by the branch point, unless only an earlier one has that entry.
+        """
         lineage = history.about.lineage if history.about else ()
         for ancestor, child in reversed(list(pairwise(lineage))):
-            for other in self.of_timeline(ancestor.id):
+            found, index = self.of_timeline(ancestor.id), child.last_inherited
+            begun = [each for each in found if each.points and each.points[0].index <= index]
+            for other in ([each for each in begun if index <= each.end.index] or begun or found[:1])[-1:]:
                 return other, child
         return None, None
+
+    def earlier(self, history: History) -> list[History]:
+        """Return all generations of its parent's timeline, and then those of its own that have begun before it."""
+        line = [each.about.lineage for each in (self.parent(history)[0], history) if each and each.about]
+        found = [each for lineage in line for last in lineage[-1:] for each in self.of_timeline(last.id)]
+        return found[: found.index(history)] if history in found else found
 
     def replaced_by_hand(self, history: History) -> History | None:
         """Return the last ancestor after which a person has begun a timeline, and not a restore at the start."""

@@ -8,9 +8,9 @@ from backup.archive import Archive
 from backup.catalog import NOWHERE, About, History
 from backup.names import Generation, LogFile, Measurement, Point
 from backup.replay import finish, store_hash_slices
-from protocol.entries import LOG_START, LogPosition
+from protocol.entries import LOG_START, EntryKind, LogPosition
 from protocol.timeline import Origin, Times, branched
-from protocol.types import Index
+from protocol.types import Index, Term
 from protocol.versions import NEWEST, V0_4, ClusterVersion, Version
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
@@ -83,6 +83,21 @@ class Recorder(StoreDriver):
         parent = () if origin is Origin.FOUNDING else self.lineage
         times = Times(highest_ms=self.store.highest_ms if parent else 0)
         self.lineage = branched(parent, origin, last, self.store.applied, random.getrandbits(64), self.now_ms, times)
+        self._begin_generation(keep_ms, **more)
+
+    def start(self) -> None:
+        """Begin a term. Its first entry has no time."""
+        now_ms, self.unix_ms, self.term = self.unix_ms, None, Term(self.term + 1)
+        self.apply(EntryKind.NOOP, b"")
+        self.unix_ms = now_ms
+
+    def move(self, keep_ms: int, **more: object) -> None:
+        """Begin a generation of the same timeline, as an only voter in a copy of its directory does."""
+        self.start()
+        self.archived = len(self.entries)
+        self._begin_generation(keep_ms, **more)
+
+    def _begin_generation(self, keep_ms: int, **more: object) -> None:
         taken = [each.began_ms + 1 for each in (self.generation, *self.archive.catalog().histories)]
         self.generation = self.generation._replace(began_ms=max(self.now_ms, *taken))
         self.describe(keep_ms, **more)

@@ -609,3 +609,81 @@ def test_a_clock_that_is_far_behind_after_the_rise_answers_nothing_once_it_is_se
     assert story.world.store.doubts % 2 == earlier, "a sure time of version 0.4 is not given up"
     story.write(4)
     assert story.check()[-1] == story.world.store.revision - 1
+
+
+@pytest.mark.parametrize("error_ms", [20_000, 600_000, YEAR_MS])
+@pytest.mark.parametrize("later", ["move", "move move", "rollback", "force", "force move", "move force"])
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_doubt_reaches_each_earlier_generation(later: str, error_ms: int, *, has_moved: bool) -> None:
+    story = Story()
+    world = story.world
+    world.describe(HOUR_MS)
+    story.write(2)
+    if has_moved:
+        world.move(HOUR_MS)
+    world.measure(0)
+    story.write(2)
+    story.true_ms += 1000
+    world.start()
+    story.write(3, error_ms)
+    world.measure(0)
+    wrong = world.generation
+    for step in later.split():
+        if step == "force":
+            world.branch(Origin.FORCE, HOUR_MS)
+        else:
+            world.move(HOUR_MS, lacks=(wrong.began_ms,) * (step == "rollback"))
+    story.write(2)
+    with pytest.raises(ArchiveError):
+        world.replay().restore("restored", wrong, Target(unix_ms=story.made_ms[7] + error_ms + 500))
+    with pytest.raises(ArchiveError, match="no sure time"):
+        world.replay().restore("restored", wrong, Target(unix_ms=story.made_ms[8] + 500))
+    assert world.replay().restore("restored", wrong, Target(unix_ms=story.made_ms[5] + 500)).revision == 5
+
+
+@pytest.mark.parametrize("is_drill", [False, True])
+def test_a_move_with_a_right_clock_and_a_drill_with_a_wrong_one_spoil_no_time(*, is_drill: bool) -> None:
+    story = Story()
+    world, first = story.world, story.world.generation
+    story.write(3)
+    world.measure(0)
+    world.describe(HOUR_MS, branches=(world.now_ms,) * is_drill)
+    world.move(HOUR_MS)
+    story.write(2, -600_000 * is_drill)
+    assert world.replay().restore("restored", first, Target(unix_ms=story.made_ms[4] + 500)).revision == 4
+
+
+@pytest.mark.parametrize("origin", [Origin.FORCE, Origin.RESTORE])
+@pytest.mark.parametrize("moves_after", [0, 1])
+def test_the_parent_is_the_generation_that_has_the_branch_point(origin: Origin, moves_after: int) -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    world.move(HOUR_MS)
+    world.seconds(2)
+    parent, lineage = world.generation, world.lineage
+    world.branch(origin, HOUR_MS)
+    child, world.lineage = world.generation, lineage
+    for _ in range(moves_after):
+        world.move(HOUR_MS)
+    catalog = world.archive.catalog()
+    assert catalog.parent(catalog.histories[child])[0].generation == parent
+
+
+def test_a_doubt_reaches_a_grandparent_although_the_wrong_clock_has_named_the_parent() -> None:
+    story = Story()
+    world, first = story.world, story.world.generation
+    world.describe(HOUR_MS)
+    story.write(2)
+    world.start()
+    story.write(3, 600_000)
+    world.branch(Origin.FORCE, HOUR_MS)
+    world.start()
+    world.unix_ms = story.true_ms
+    with mock.patch.object(world, "describe"), mock.patch.object(world, "copy"):
+        world.branch(Origin.FORCE, HOUR_MS)
+    world.generation = first._replace(began_ms=story.true_ms)
+    world.describe(HOUR_MS)
+    story.write(2)
+    world.copy()
+    with pytest.raises(ArchiveError, match="no sure time"):
+        world.replay().restore("restored", first, Target(unix_ms=story.made_ms[6] + 500))
