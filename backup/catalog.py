@@ -222,6 +222,7 @@ class History:
         moments = sorted((each for each in valid if isinstance(each, LogFile | Copy)), key=_point_of)
         self.end = _point_of(moments[-1]) if moments else NOWHERE
         """The latest point of a valid file, restorable or not."""
+        self._known_end = NOWHERE
         unread_moments = self._unread_moments(moments)
         self.named_end = max([self.end, *map(_point_of, unread_moments)])
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
@@ -332,8 +333,7 @@ class History:
             for before, after in pairwise(points)
             if after.doubts - after.is_doubtful > before.doubts + 1 and after.doubts > told
         ]
-        for doubts, unix_ms in (*hidden, *(each for copy in self.manifests.values() for each in copy.taken_back)):
-            self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
+        self._take_back([*hidden, *(each for copy in self.manifests.values() for each in copy.taken_back)])
         return bool(hidden)
 
     @property
@@ -482,8 +482,16 @@ class History:
                 # Without the child's doubts, any start of the day before can explain it; and any at all a larger error.
                 since_ms = branch_ms - ZONES_MS if error_ms <= ZONES_MS else 1
             told[self.end.doubts + 1] = min(since_ms, told.get(self.end.doubts + 1, since_ms))
-        for doubts, unix_ms in told.items():
+        self._take_back(told.items())
+
+    def _take_back(self, times: Iterable[tuple[int, int]]) -> None:
+        for doubts, unix_ms in times:
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
+
+    def remember(self, earlier: History) -> None:
+        """Keep the doubts and the end of an earlier listing of this generation. This one can lack files."""
+        self._take_back(earlier._first_ms.items())
+        self._known_end = max(earlier.end, earlier._known_end)
 
     def has_doubts_since(self, target: Target) -> bool:
         """Return whether a doubt can cover a time, because none of its sure points up to then has outlasted all."""
@@ -518,6 +526,9 @@ class History:
         """Return the latest copy from which `target` can be restored, or raise `ArchiveError`."""
         earlier = [copy for copy in self.copies if target.distance_from(self._corrected(start_of(copy))) >= 0]
         if earlier and self.leads_to(earlier[-1].point, target):
+            if target.is_end and self.end.index < self._known_end.index:
+                last = f"the file that ends with {point_text(self._known_end)}"
+                raise self.refusal(self.end, f"{last} {UNREADABLE}, although an earlier listing had it")
             return earlier[-1]
         if earlier:
             raise self.refusal_of(target, self.reach(earlier[-1].point))

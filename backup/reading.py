@@ -36,9 +36,10 @@ def open_archive(url: str, identity_files: Sequence[Path]) -> Archive:
 
 
 @contextmanager
-def replaying(archive: Archive, directory: Path) -> Iterator[Replay]:
-    """Return a context in which stores are restored below `directory`."""
+def replaying(archive: Archive, directory: Path, planned: History) -> Iterator[Replay]:
+    """Return a context in which stores are restored below `directory`, after a listing has shown `planned`."""
     replay = Replay(archive, PosixDisk(directory), lambda path: RocksEngine(directory, path, StorageConfig()))
+    replay.known = planned
     with ThreadPoolExecutor(DOWNLOADS_MAX) as executor:
         replay.map = executor.map
         try:
@@ -118,7 +119,7 @@ def read_range(
         history = catalog.choose_for(timeline, target, written_ms)
     else:
         history = catalog.choose(target, generation)
-    with scratch_directory("actd-backup-") as work, replaying(archive, Path(work)) as replay:
+    with scratch_directory("actd-backup-") as work, replaying(archive, Path(work), history) as replay:
         try:
             if may_be_rolled_back:
                 catalog.refuse_before_gap(history, target, "--no-rollback")

@@ -97,6 +97,8 @@ class Replay:
         """Whether a moment is refused at which the leader's store had another revision or copy than the log gives."""
         self.before_partial: Point | None = None
         """If the restored store lacks a part of its last entry, which has further revisions: the point before that."""
+        self.known: History | None = None
+        """The last listing, at first that of the caller's plan. No later one ends earlier, or has fewer doubts."""
 
     def restore(self, path: str, generation: Generation, to: Target) -> MvccStore:
         """Return the store of a moment in the directory `path`, which it replaces. The caller closes its engine.
@@ -107,6 +109,8 @@ class Replay:
         history = self._history(generation)
         while True:
             copy = history.base(to)
+            if to.is_end:
+                history.check_seen()
             try:
                 store = self._fetch(path, history, copy)
                 with ExitStack() as on_failure:
@@ -223,8 +227,11 @@ class Replay:
             )
 
     def _history(self, generation: Generation) -> History:
-        history = self._archive.catalog(generation.cluster).histories.get(generation)
-        return history or History(generation, [])
+        history = self._archive.catalog(generation.cluster).histories.get(generation) or History(generation, [])
+        if self.known is not None and self.known.generation == generation:
+            history.remember(self.known)
+        self.known = history
+        return history
 
     def _fetch(self, path: str, history: History, copy: Copy) -> MvccStore:
         self._disk.remove_tree(path)

@@ -73,22 +73,22 @@ class Claim:
     """A node's note in the generation that it restores."""
 
     def __init__(self, archive: Archive, history: History, number: int) -> None:
-        self._archive, self._history, self._number = archive, history, number
+        self._archive, self.history, self._number = archive, history, number
         self.note = self.renew()
 
     def renew(self) -> str:
-        return self._archive.write_note(self._history.generation, "seen", self._number)
+        return self._archive.write_note(self.history.generation, "seen", self._number)
 
     def next_generation(self, unix_ms: int) -> int:
         """Return the name of a generation that begins now, and after all others that have a valid file."""
-        histories = self._archive.catalog(self._history.generation.cluster).histories.values()
+        histories = self._archive.catalog(self.history.generation.cluster).histories.values()
         return max([unix_ms, *(each.generation.began_ms + 1 for each in histories if each.about or each.points)])
 
     def holds(self) -> bool:
         """Return whether nobody else has written to the generation since it was listed."""
-        generation = self._history.generation
+        generation = self.history.generation
         now = self._archive.catalog(generation.cluster).histories.get(generation)
-        before, after = _stored(self._history), _stored(now) if now and now.points else {}
+        before, after = _stored(self.history), _stored(now) if now and now.points else {}
         return self.note in after and all(before.get(name) == at for name, at in after.items() if name != self.note)
 
     def wins(self, generation: Generation) -> bool:
@@ -104,7 +104,7 @@ class Claim:
 
     def clear_attempts(self) -> None:
         """Delete the copies of earlier attempts, which can take the room for this one. This claim has ended theirs."""
-        histories = self._archive.catalog(self._history.generation.cluster).histories.values()
+        histories = self._archive.catalog(self.history.generation.cluster).histories.values()
         attempts = [each for each in histories if each.is_attempt]
         if attempts and self.holds():  # otherwise one of them can be later
             for history in attempts:

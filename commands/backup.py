@@ -66,6 +66,10 @@ def fixed_moment(to: str) -> Moment:
     raise ConfigError(f'--to: give a date and a time. If this clock is right, that is --to "{moment_text(moment)}"')
 
 
+def _extent(catalog: Catalog) -> tuple[int, int]:
+    return len(catalog.with_data()), sum(each.end.index for each in catalog.with_data())
+
+
 class Source:
     """A moment in a backup, which its listing shows as restorable."""
 
@@ -78,15 +82,21 @@ class Source:
         cluster: int | None = None,
         *,
         may_be_drill: bool = False,
+        known: History | None = None,
     ) -> None:
+        """`known` is the generation as an earlier listing has shown it."""
         entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
         self._target = Target(index=int(entry[1])) if entry else Target.of(None if to == END else fixed_moment(to))
         self._archive = open_archive(url, identities or ())
         if reason := stale_listing(url):
             typer.echo(f"warning: {reason}; mount it anew, or give the URL of the bucket itself", err=True)
         # Twice, because a web page in place of a listing's later page looks like its end.
-        catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=lambda each: len(each.with_data()))
+        catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=_extent)
         self._history = catalog.choose(self._target, generation)
+        if known is not None:
+            if known.generation != self._history.generation:
+                raise ArchiveError(f"an earlier listing had {known.generation.folder} as the latest generation")
+            self._history.remember(known)
         if generation is None and self._target.unix_ms is None and not self._target.is_end:
             catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")
         self._copy = self._history.base(self._target)
@@ -161,7 +171,7 @@ class Source:
         columns = (*Progress.get_default_columns(), DownloadColumn())
         with (
             Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress,
-            replaying(self._archive, directory) as replay,
+            replaying(self._archive, directory, self._history) as replay,
         ):
             task = progress.add_task("reading the backup", total=total_bytes)
             replay.on_progress = lambda size: progress.advance(task, size)

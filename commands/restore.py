@@ -402,7 +402,7 @@ def restore_at_start(config: ClusterConfig, name: str, founding: InitialCluster,
             identities = [Path(backup.identity_file)] if backup.identity_file else []
             for attempts_left in reversed(range(READ_ATTEMPTS)):
                 try:
-                    source = Source(backup.url, END, identities, None, founding.cluster)
+                    source = Source(backup.url, END, identities, None, founding.cluster, known=claim.history)
                     source.print_plan()
                     restored = restore_from_backup(source, NewNode(config, name, founding, data_dir), claim=claim)
                     break

@@ -224,7 +224,7 @@ def _check_time(feeds: BackupFeeds, to: Target) -> None:
     history = feeds.history
     problem = clock_error_text(history, to) or "the source has had doubtful times" * history.has_doubts_since(to)
     if problem := problem or "the source has had cluster version 0.3" * history.may_be_of_0_3(to):
-        with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work)) as replay:
+        with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work), history) as replay:
             try:
                 check_clock(replay, history, to, replay.point_at(history.generation, to), is_for_keys=False)
             except ArchiveError as error:

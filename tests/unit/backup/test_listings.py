@@ -1,0 +1,102 @@
+"""A later listing can lack files that the plan has seen. It never gives an earlier end, or makes a time sure."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from test_archive import HOUR_MS, World
+from test_doubtful_times import Story
+
+from backup.archive import Archive
+from backup.catalog import ArchiveError, OutOfReach, Target
+from backup.replay import Replay
+from backup.succession import Claim
+from commands.backup import END, Source
+from testing.simulator.storage.memory_engine import SimEngine
+
+
+@contextmanager
+def source_of(world: World) -> Iterator[partial[Source]]:
+    with (
+        mock.patch("commands.backup.open_archive", return_value=Archive(world.bucket)),
+        mock.patch("backup.reading.PosixDisk", return_value=(disk := world.replay()._disk)),
+        mock.patch("backup.reading.RocksEngine", lambda _directory, path, _config: SimEngine(disk, path)),
+    ):
+        yield partial(Source, "s3://scripted", END, None, None)
+
+
+@pytest.mark.parametrize("change", ["last files", "late note"])
+def test_end_that_shrinks_after_the_plan_is_refused(change: str) -> None:
+    world = World()
+    logs = world.seconds(3)
+    with source_of(world) as plan:
+        source = plan()
+        if change == "late note":
+            world.archive.write_note(world.generation, "late", world.point.index + 1)
+        else:
+            world.bucket.delete(logs[-1].name)
+        with pytest.raises(OutOfReach):
+            source.replay(Path())
+
+
+def test_verification_fails_if_the_end_shrinks_after_its_plan() -> None:
+    world = World()
+    logs = world.seconds(3)
+    with source_of(world) as plan:
+        source = plan()
+        world.bucket.delete(logs[-1].name)
+        with pytest.raises(ArchiveError, match="an earlier listing"):
+            source.verify(Path(), every_copy=False)
+
+
+def test_end_that_grows_after_the_plan_is_restored() -> None:
+    world = World()
+    with source_of(world) as plan:
+        source = plan()
+        world.seconds(2)
+        assert source.replay(Path()).revision == world.store.revision
+
+
+def test_end_that_shrinks_while_a_damaged_copy_is_passed_over_is_refused() -> None:
+    world = World()
+    world.seconds(1)
+    world.copy(is_fresh=True)
+    last, history, replay = world.seconds(2)[-1], world.history(), world.replay()
+    piece = history.pieces[min(history.pieces_of(history.copies[-1]))].name
+    world.bucket[piece] = bytes(len(world.bucket[piece]))
+
+    def get(name: str) -> bytes:
+        if name == piece:
+            world.bucket.pop(last.name, None)
+        return world.bucket[name]
+
+    with mock.patch.object(world.bucket, "get", get), pytest.raises(OutOfReach, match="an earlier listing"):
+        replay.restore("restored", world.generation, Target())
+
+
+def test_restore_at_the_start_needs_the_end_that_its_claim_has_seen() -> None:
+    world = World()
+    last = world.seconds(2)[-1]
+    claim = Claim(world.archive, world.history(), 99)
+    world.bucket.delete(last.name)
+    with source_of(world) as plan, pytest.raises(OutOfReach, match="an earlier listing"):
+        plan(known=claim.history)
+
+
+def test_doubt_of_the_plan_outlasts_the_generation_that_has_shown_it() -> None:
+    story = Story()
+    world, first = story.world, story.world.generation
+    world.describe(HOUR_MS)
+    story.write(3, 20_000)
+    world.move(HOUR_MS)
+    story.write(2)
+    planned = world.archive.catalog().histories[first]
+    for file in world.history().listed:
+        world.bucket.delete(file.name)
+    replay: Replay = world.replay()
+    replay.known = planned
+    with pytest.raises(ArchiveError, match="no sure time"):
+        replay.restore("restored", first, Target(unix_ms=story.made_ms[4] + 500))
