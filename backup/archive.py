@@ -56,6 +56,8 @@ JSON_BYTES_MAX: Final = 4 << 20
 THREADS: Final = 32
 SMALL_BYTES_MAX: Final = 256 << 10
 WITNESSES_MAX: Final = 12
+HUNG_CATALOGS_MIN: Final = 8
+"""A file that hangs is tried again after so many catalogs, which is more than a restore makes."""
 SCRUB_MS: Final = 7 * plans.DAY_MS
 """A leader reads each file once in this time."""
 SCRUB_STEP_MS_MAX: Final = plans.DAY_MS
@@ -120,6 +122,8 @@ class Archive:
         """The pieces that were written since the last manifest."""
         self._unread: set[str] = set()
         """Notes and manifests that were not delivered, and dead links. Each catalog tries them again."""
+        self._hung: dict[str, int] = {}
+        """The files that have got no answer, each with the number of catalogs since."""
         self._witness: tuple[str, int] | None = None
         """The name and size of a file that has shown that the bucket delivers. It saves a listing for each bad one."""
         self.damaged: dict[str, str] = {}
@@ -159,8 +163,7 @@ class Archive:
         files = [parsed for parsed in map(names.parse, stored) if parsed is not None]
         if self._has_new_damage:  # it can have hit the files that were read before, too
             self.forget()
-        unread, self._unread = self._unread, set()
-        self.damaged = {name: why for name, why in self.damaged.copy().items() if name in stored and name not in unread}
+        self._forget_unread(stored)
         self._contents = {name: content for name, content in self._contents.items() if name in stored}
         known = (self._intact, self._written, self._ever_damaged)
         self._intact, self._written, self._ever_damaged = (each.copy().intersection(stored) for each in known)
@@ -172,7 +175,7 @@ class Archive:
         stored_ms = {name: each.unix_ms for name, each in stored.items()}
         self._differs = {key: each for key, each in self._differs.items() if all(log.name in stored for log in key)}
         differing: set[str] = set()
-        listing = Listing(self._contents, self.damaged, stored_ms, self._unread, differing)
+        listing = Listing(self._contents, self.damaged, stored_ms, self._unread | self._hung.keys(), differing)
         later = sorted((each.size, name) for name, each in stored.items() if names.is_of_later_format(name, each.size))
         has_newer = any((data := self._fetch(name)) is None or names.is_intact(name, data) for _, name in later)
         while True:
@@ -239,32 +242,42 @@ class Archive:
 
     def _each(self, read: Callable[[str], None], sizes: Mapping[str, int]) -> None:
         """Call `read` for each name. A leader uploads nothing before its first catalog, however many generations."""
-        left = set(sizes)
+        left, late = set(sizes), set()
 
         def read_once(name: str) -> None:
-            read(name)
+            try:
+                read(name)
+            except BucketLate:
+                late.add(name)
+                raise
             left.remove(name)
 
         if small := [name for name, size in sizes.items() if size <= SMALL_BYTES_MAX and self._threads > 1]:
             with suppress(BucketFailed), ThreadPoolExecutor(self._threads) as pool:  # it may take fewer at once
                 list(pool.map(read_once, small))
         for name in sorted(left):
-            self._read_alone(read, name)
+            with suppress(FileDamaged):
+                self._read_alone(read, name, attempts=1 if name in late else 2)
 
-    def _read_alone(self, read: Callable[[str], None], name: str) -> None:
-        """Give up a manifest that hangs twice, each time before another file comes. Or it would stop all uploads.
+    def _read_alone[Result](self, read: Callable[[str], Result], name: str, attempts: int = 2) -> Result:
+        """Raise `FileDamaged` for a file that hangs again and again while others come. Or it would stop all uploads.
 
-        A note can be the only word on something, and a large file can be late because the link is slow.
+        A restore does not read pieces so: it fetches many at once, which can be late because the link is slow.
         """
-        for _ in range(2):
-            try:
+        for _ in range(attempts):
+            with suppress(BucketLate):
                 return read(name)
-            except BucketLate:
-                if "/copies/" not in name:
-                    raise
             self._check_delivery(name)
+        self._hung.setdefault(name, 0)
         self.damaged[name] = UNREADABLE
-        return None
+        raise FileDamaged(f"{name}: {UNREADABLE}")
+
+    def _forget_unread(self, stored: Mapping[str, Stored]) -> None:
+        """Have the files tried again that were not delivered. One that hangs delays a catalog, so ever more seldom."""
+        self._hung = {name: count + 1 for name, count in self._hung.items() if name in stored and name in self.damaged}
+        due = {name for name, count in self._hung.items() if count >= HUNG_CATALOGS_MIN and count.bit_count() == 1}
+        unread, self._unread = self._unread | due, set()
+        self.damaged = {name: why for name, why in self.damaged.copy().items() if name in stored and name not in unread}
 
     def _check_files(self, files: list[File], stored: Mapping[str, Stored]) -> None:
         wanted = {}
@@ -307,7 +320,7 @@ class Archive:
         self._each(fetch, {name: size for name, size in new.items() if size <= SMALL_BYTES_MAX})
         for name in sorted(new.keys() - self.damaged.keys()):  # in turn: a small one can unpack to `FILE_BYTES_MAX`
             with suppress(FileDamaged):
-                self._try_content(name, fetched.pop(name) if name in fetched else self.get(name))
+                self._try_content(name, fetched.pop(name) if name in fetched else self._read_alone(self.get, name))
         return not any(name in self.damaged for name in wanted)
 
     # --- writing ---------------------------------------------------------------------------------
@@ -625,7 +638,7 @@ class Archive:
 
     def _check_delivery(self, name: str) -> None:
         """Raise `BucketFailed` unless the bucket delivers other files: a proxy without its server answers too."""
-        if self._witness and self._delivers(*self._witness):
+        if self._witness and self._witness[0] != name and self._delivers(*self._witness):
             return
         listed = self._bucket.list(names.FORMAT_DIR)
         others = {key: each for key, each in listed.items() if key != name and key not in self.damaged}
@@ -634,7 +647,10 @@ class Archive:
             raise BucketFailed(f"{name}: was listed, but the bucket delivers no file; check the right to read, or wait")
 
     def _delivers(self, name: str, size: int) -> bool:
-        data = self._fetch(name)
+        try:
+            data = self._fetch(name)
+        except BucketLate:
+            return False
         if is_delivered := data is not None and len(data) == size:
             self._witness = (name, size) if size <= SMALL_BYTES_MAX else None
         return is_delivered
@@ -648,7 +664,7 @@ class Archive:
 
     def parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the files that were merged into `log`, or else that file itself, each with its stored content."""
-        return self._parts_in(log, self.get(log.name))
+        return self._parts_in(log, self._read_alone(self.get, log.name))
 
     def check_written(self, history: History, end: Point) -> None:
         """Raise `ArchiveError` unless a file ends where the cluster's last upload has. Its time counts unless it is 0.

@@ -1,16 +1,20 @@
-"""A later listing can lack files that the plan has seen. It never gives an earlier end, or makes a time sure."""
+"""A listing that lacks files of the plan gives no earlier end and no sure time, and a file that hangs stops none."""
 
+import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import combinations
 from pathlib import Path
 from unittest import mock
 
 import pytest
 from test_archive import HOUR_MS, World
+from test_branches import denying
 from test_doubtful_times import Story
 
-from backup.archive import Archive
+from backup.archive import SMALL_BYTES_MAX, Archive
+from backup.bucket import BucketLate
 from backup.catalog import ArchiveError, OutOfReach, Target
 from backup.replay import Replay
 from backup.succession import Claim
@@ -100,3 +104,60 @@ def test_doubt_of_the_plan_outlasts_the_generation_that_has_shown_it() -> None:
     replay.known = planned
     with pytest.raises(ArchiveError, match="no sure time"):
         replay.restore("restored", first, Target(unix_ms=story.made_ms[4] + 500))
+
+
+@contextmanager
+def hanging(world: World, *names: str) -> Iterator[list[str]]:
+    """Return a context in which these files get no answer, with the requests for them."""
+    asked: list[str] = []
+
+    def get(name: str) -> bytes:
+        if name in names:
+            asked.append(name)
+            raise BucketLate(name)
+        return world.bucket[name]
+
+    with mock.patch.object(world.bucket, "get", get):
+        yield asked
+
+
+@pytest.mark.parametrize("threads", [1, 4])
+@pytest.mark.parametrize("value_bytes", [1, 2 * SMALL_BYTES_MAX])
+def test_files_that_hang_give_the_answers_of_files_that_may_not_be_read(value_bytes: int, threads: int) -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    world.seconds(1)
+    world.copy()
+    world.describe(2 * HOUR_MS)
+    world.archive.write_note(world.generation, "seen", 1)
+    world.put(b"large", random.randbytes(value_bytes))
+    world.seconds(1)
+
+    def answers(archive: Archive) -> tuple[object, ...]:
+        history = archive.catalog().histories[world.generation]
+        return history.about, history.unread_about, history.named_end, history.spans, history.damaged
+
+    for names in (*combinations(world.bucket, 1), *combinations(world.bucket, 2)):
+        with hanging(world, *names):
+            found = answers(Archive(world.bucket, threads=threads))
+        assert found == answers(denying(world, names)), names
+
+
+def test_log_file_that_hangs_stops_only_the_restores_that_need_it() -> None:
+    world = World()
+    first, middle, last = world.seconds(3)
+    for log in (middle, last):
+        with hanging(world, log.name):
+            assert world.restore(revision=first.last.revision).revision == first.last.revision
+            with pytest.raises(OutOfReach, match=log.name):
+                world.restore()
+
+
+def test_note_that_has_hung_delays_few_listings_and_counts_again_when_it_comes() -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    archive = Archive(world.bucket)
+    with hanging(world, *(name for name in world.bucket if "/about/" in name)) as asked:
+        assert all(archive.catalog().histories[world.generation].unread_about for _ in range(20))
+    assert len(asked) == 2 * 2 * 3
+    assert [archive.catalog() for _ in range(20)][-1].histories[world.generation].about
