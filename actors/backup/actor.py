@@ -22,6 +22,7 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from backup.archive import Archive, KeyMissing
+from backup.branches import count_rivals, refuse_fork
 from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.checkpoint import Checkpoint, check, describe
 from backup.entries import last_write
@@ -52,7 +53,7 @@ from protocol.messages.raft_backup import (
     ReadLog,
     WriteOwed,
 )
-from protocol.timeline import Origin, backup_digest, has_fork
+from protocol.timeline import Origin
 from protocol.types import ClusterId, MemberId, Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
@@ -418,16 +419,8 @@ class BackupActor:
     def _list_before_writing(self) -> Task[Catalog]:
         catalog: Catalog = yield self._list
         read = yield from self._read(NOWHERE)
-        forks = [each.id for each in read.lineage if each.origin == Origin.FORK]
-        others = catalog.with_data()
         has_begun = any(key.began_ms == read.generation and each.is_in_use for key, each in catalog.histories.items())
-        is_own = has_begun or all(
-            each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
-        )
-        # An empty listing proves nothing: the original's files can be deleted, or their volume not mounted.
-        is_originals = backup_digest(self._config.url) in [each.parents_backup for each in read.lineage]
-        if is_originals or (has_fork(read.lineage) and not is_own):
-            raise ArchiveError("this cluster is a fork, and the backup is another cluster's; give another URL")
+        refuse_fork(catalog, read.lineage, self._config.url, has_begun=has_begun)
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)
@@ -720,14 +713,7 @@ class BackupActor:
         self._about = self._about.model_copy(
             update={"branches": branches, "parted": parted, "vanished_ms": vanished_ms, "is_successor": is_successor}
         )
-        # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
-        ends = [each for each in catalog.tips() if each is not history and not history.has_moved_from(each)]
-        tips = [each.about for each in ends if each.about and each.about.lineage]
-        rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
-        self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
-        self._rivals += len({*catalog.lost_after(history), *catalog.unread_beside(history)})
-        if self._config.restore_at_start:
-            self._rivals = (self._rivals or int(bool(catalog.replaced_by_hand(history)))) + len(catalog.strangers)
+        self._rivals = count_rivals(catalog, history, self._about, restores_at_start=self._config.restore_at_start)
         self._about = with_keep(self._about, history, self._config.keep_ms)
         noted = self._about if self._has_compared else history.about or self._about
         is_lossy, self._about = find_losses(
