@@ -124,6 +124,9 @@ class About(BaseModel):
     """The indexes at which its last spans and gaps have begun, and that of its last copy. They show what is gone."""
     reached: Count = 0
     """Its last index at the last listing. Without it, a backup that lacks all later log files would look complete."""
+    restorable: Count = 0
+    restorable_ms: Count = 0
+    """Its last restorable entry then, and the time of that. A later gap or generation does not hide its loss."""
     served: tuple[int, ...] = Field((), fail_fast=True)
     """The requests for a copy that it has followed. The bucket may refuse to delete them."""
     damaged: tuple[str, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
@@ -577,7 +580,10 @@ class History:
         if not self.spans:
             return bool(noted.starts)
         starts = {span.first.index for span in self.spans[may_have_aged:][-STARTS_MAX:]} - set(noted.starts)
-        ends = [at for at in noted.gaps if not (may_have_aged and at < self.spans[0].first.index)]
+        # A skipped entry and a clone's files also end a span early, and are reported as such.
+        skips = {self.manifests[copy].skipped for copy in self.copies if copy.point.index >= noted.copied}
+        last = [noted.restorable] if noted.restorable and len(skips) < 2 and not self.is_forked else []
+        ends = [at for at in (*noted.gaps, *last) if not (may_have_aged and at < self.spans[0].first.index)]
         is_cut = not all(any(first.index <= at <= last.index for first, last in self.spans) for at in ends)
         return is_cut or (bool(noted.starts) and any(noted.starts[0] < at <= noted.copied for at in starts))
 

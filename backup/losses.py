@@ -1,7 +1,7 @@
 """Finds the moments within `keep` that a generation, or an earlier one, has had and lacks now. No IO."""
 
 from backup.catalog import STARTS_MAX, About, Catalog, History
-from backup.names import LogFile, Piece, Point
+from backup.names import LogFile, Piece
 
 
 def find_losses(
@@ -15,11 +15,16 @@ def find_losses(
     # The retention has never counted from a later time than that of a file.
     latest_ms = now_ms if is_time_sure else max((point.unix_ms for each in line for point in each.points), default=0)
 
-    def is_aged(point: Point, keep_ms: int) -> bool:
-        return latest_ms - point.unix_ms >= keep_ms
+    def is_aged(unix_ms: int, keep_ms: int) -> bool:
+        return latest_ms - unix_ms >= keep_ms
+
+    def last_ms(each: History, about: About) -> int:
+        """What is left of a generation can be much older than what it has lost."""
+        return max(each.end.unix_ms, about.restorable_ms * (about.restorable_ms <= now_ms))
 
     def has_lost(each: History, about: About, keep_ms: int) -> bool:
-        return each.has_lost_moments(about, may_have_aged=any(is_aged(span.first, keep_ms) for span in each.spans[:1]))
+        may_have_aged = any(is_aged(span.first.unix_ms, keep_ms) for span in each.spans[:1])
+        return each.has_lost_moments(about, may_have_aged=may_have_aged)
 
     earlier = {each: each.about for each in line[:-1] if each.about}
     kept_ms = {each: max(about.keep_ms, own.keep_ms) for each, about in earlier.items()}
@@ -27,7 +32,7 @@ def find_losses(
         each.generation.began_ms
         for each, about in earlier.items()
         if each.generation.began_ms in noted.reported
-        or (not is_aged(each.end, kept_ms[each]) and has_lost(each, about, kept_ms[each]))
+        or (not is_aged(last_ms(each, about), kept_ms[each]) and has_lost(each, about, kept_ms[each]))
     )
     ends = tuple(
         (each.generation.began_ms, span.last.index, each.ended_ms(span.last, now_ms) + kept_ms[each])
@@ -49,6 +54,8 @@ def find_losses(
     is_lossy |= bool(noted.voters) and any(history.is_hole(at, written) for at in new_gaps)  # 0.3 notes no cut
     copied = max((copy.point.index for copy in history.copies if copy.point.index <= written), default=0)
     compared = {"starts": starts, "gaps": gaps, "copied": copied, "reported": lossy, "ends": ends}
+    restorable = min(written, spans[-1].last.index) if spans else 0
+    compared |= {"restorable": restorable, "restorable_ms": spans[-1].last.unix_ms if spans else 0}
     damaged = [
         file.name for file in history.listed if isinstance(file, LogFile | Piece) and file.name in history.damaged
     ]

@@ -81,6 +81,8 @@ class Configuration:
     """Empty before cluster version 0.4, and until the first leader of a new cluster names its timeline."""
     voter_changes: int = 0
     """How often the voters or their peer URLs have changed at cluster version 0.4. No leader lacks a committed one."""
+    left_generation: int = 0
+    """From cluster version 0.4, until there is a `generation`: the one that a recovery or a force has left."""
 
     @property
     def lineage(self) -> Lineage:
@@ -278,6 +280,7 @@ class Configuration:
             removed=self.removed_without((member,)),
             voter_changes=self.voter_changes + (self.version >= V0_4),
             generation=0,  # the others may have committed more, so the history forks here
+            left_generation=(self.generation or self.left_generation) * (self.version >= V0_4),
         )
 
     def branched(
@@ -286,7 +289,8 @@ class Configuration:
         """Return a copy with a new timeline, if the cluster version has timelines. See `protocol.timeline.branched`."""
         if self.version < V0_4:
             return self
-        return replace(self, timelines=branched(self.lineage, origin, last, commit, bits, unix_ms, times))
+        timelines = branched(self.lineage, origin, last, commit, bits, unix_ms, times)
+        return replace(self, timelines=timelines, left_generation=self.left_generation * (origin != Origin.FORK))
 
     def views(self) -> tuple[MemberView, ...]:
         """Return the members as `MemberList` shows them, sorted by id; one with `auto_promote` appears as a voter."""

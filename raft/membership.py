@@ -291,7 +291,7 @@ def hold_awaited(state: MemberState) -> None:
 def begin_generation(state: MemberState, generation: int) -> None:
     """Log a new generation of the backup, if this member can change the configuration now."""
     if can_change(state) and generation > state.configuration.generation:
-        _propose(state, replace(state.configuration, generation=generation))
+        _propose(state, replace(state.configuration, generation=generation, left_generation=0))
 
 
 def refusal(state: MemberState, change: MemberChange) -> ErrorCode:

@@ -28,7 +28,7 @@ from backup.checkpoint import Checkpoint, check, describe
 from backup.entries import last_write
 from backup.losses import find_losses
 from backup.names import Copy, Generation, Point
-from backup.plans import with_keep
+from backup.plans import DAY_MS, with_keep
 from backup.replay import Replay
 from backup.succession import BEAT_MS, ceding, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
@@ -495,8 +495,7 @@ class BackupActor:
             if is_own and (yield from self._read(end)).is_foreign:
                 is_own, lacks = False, (*lacks, read.generation)[-STARTS_MAX:]
         self._about = self._about.model_copy(update={"lacks": lacks})
-        if is_own and history.has_lost_notes:
-            self._on_vanished()
+        self._look_for_former(catalog, self._generation._replace(began_ms=read.generation or read.left_generation))
         has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
         is_own &= not (has_moved or read.is_copy)  # an only voter that can be a drill
         for log in history.covered():  # a clone's file that the next tidying would delete
@@ -518,6 +517,14 @@ class BackupActor:
             self._end = Point(*read.end or NOWHERE)
             self._resumed, self._last = self._end.index, self._end
         self._tasks.log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
+
+    def _look_for_former(self, catalog: Catalog, former: Generation) -> None:
+        """Report it if the generation that the log names has lost its notes, and keep up the alarm of the last day."""
+        history = catalog.histories.get(former) or History(former, [])
+        if former.began_ms and history.has_lost_notes:
+            self._on_vanished()
+        elif history.about and self._unix_ms - history.about.vanished_ms < DAY_MS:
+            self._about = self._about.model_copy(update={"vanished_ms": history.about.vanished_ms})
 
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""

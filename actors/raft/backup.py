@@ -314,6 +314,7 @@ class BackupFeed:
             applied=self.points[-1][0],
             commit=core.commit,
             generation=committed.generation,
+            left_generation=committed.left_generation,
             unix_ms=unix_ms,
             is_sure=is_sure,
             skipped=self.skipped,

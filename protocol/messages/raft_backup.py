@@ -41,7 +41,7 @@ class LogRead(LocalMessage):
     """Entries after the point of `ReadLog`. `end` is the point after them; None: there are none, or more follow.
 
     `is_cut`: the log does not have them any more, and `end` is the newest point. `is_foreign`: the log contradicts the
-    point. `generation`, `lineage`, `voters` and their `peer_urls` are those of the committed configuration, and
+    point. The generations, `lineage`, `voters` and their `peer_urls` are of the committed configuration, and
     `unix_ms` is the members' time, if it is known; `is_sure` if it is not doubtful. `skipped` is the last entry that
     the store has skipped. `is_finishing`: the node stops. `hold`: as `Fence.hold`. `is_elsewhere`: this is the only
     voter, and runs at another address than its member's, which `peer_urls` then has. `is_copy`: it is the only
@@ -58,6 +58,7 @@ class LogRead(LocalMessage):
     voters: tuple[int, ...] = ()
     peer_urls: tuple[tuple[str, ...], ...] = ()
     generation: int
+    left_generation: int = 0
     unix_ms: int | None
     is_sure: bool = True
     skipped: int = 0

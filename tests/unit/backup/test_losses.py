@@ -1,5 +1,6 @@
 """Whichever files vanish, that is noticed exactly if a moment within `keep` has needed them."""
 
+from functools import partial
 from itertools import combinations
 from unittest.mock import patch
 
@@ -12,8 +13,10 @@ from actors.runtime.effects import Log
 from backup.archive import SCRUB_MS, Archive
 from backup.catalog import About, History
 from backup.losses import find_losses
+from protocol.entries import LOG_START
 from protocol.timeline import Origin
-from protocol.versions import V0_4
+from protocol.versions import V0_3, V0_4, Version
+from raft.configuration import Configuration, MemberRecord
 from testing.simulator.storage.recorder import GENERATION
 
 
@@ -143,3 +146,68 @@ def test_new_leader_reports_a_generation_that_has_lost_its_notes(left: str, *, i
     leader.read = leader.read.model_copy(update={"lineage": store.lineage})
     assert any(each.event == "backup_vanished" for each in leader.run(2000) if isinstance(each, Log)) == is_loss
     assert bool(Archive(leader.bucket).catalog().histories[GENERATION].about.vanished_ms) == is_loss
+
+
+@pytest.mark.parametrize("way", ["cut", "move", "force"])
+def test_loss_of_any_files_is_noticed_once_although_a_new_copy_comes_first(way: str) -> None:
+    for kept in (each for count in range(5) for each in combinations(range(4), count)):
+        world = World()
+        world.describe(HOUR_MS)
+        logs = world.seconds(3)
+        world.archive.write_about(world.history(), look(world, world.history().about)[1])
+        for at, file in enumerate([*logs, *world.history().copies]):
+            if at not in kept:
+                world.bucket.delete(file.name)
+        if not kept:
+            world.bucket.delete(world.history().logs[0].name)
+        if way == "cut":
+            world.archive.write_note(world.generation, "cut", world.point.index)
+            world.seconds(1)
+            world.copy()
+        elif way == "move":
+            world.move(HOUR_MS)
+        else:
+            world.branch(Origin.FORCE, HOUR_MS)
+        is_lossy, noted = look(world, world.history().about)
+        assert (is_lossy, look(world, noted)[0]) == (len(kept) < 4, False), kept
+
+
+def test_moments_between_a_skipped_entry_and_the_next_copy_are_no_loss() -> None:
+    world = World()
+    world.seconds(1)
+    skipped = world.seconds(2)[0].last.index
+    _, noted = look(world, About(keep_ms=HOUR_MS))
+    world.seconds(1)
+    with patch.object(world.archive, "write_copy", partial(world.archive.write_copy, skipped=skipped)):
+        world.copy()
+    assert len(world.history().spans) == 2
+    assert not look(world, noted)[0]
+
+
+@pytest.mark.parametrize("state", ["whole", "emptied", "reported", "reported long ago"])
+@pytest.mark.parametrize("way", ["force", "copy"])
+def test_leader_that_begins_a_generation_reports_the_loss_of_the_one_that_it_leaves(way: str, state: str) -> None:
+    leader = Leader(GENERATION.began_ms * (way == "copy"))
+    store = leader.store
+    store.describe(HOUR_MS, vanished_ms={"reported": store.now_ms, "reported long ago": 1}.get(state, 0))
+    if state == "emptied":
+        leader.bucket.clear()
+    change = {"is_copy": True} if way == "copy" else {"left_generation": GENERATION.began_ms}
+    leader.read = leader.read.model_copy(update={"lineage": store.lineage, **change})
+    leader.run(2000)
+    *_, new = Archive(leader.bucket).catalog().histories.values()
+    assert new.generation != GENERATION
+    assert bool(new.about.vanished_ms) == (state in ("emptied", "reported"))
+
+
+@pytest.mark.parametrize("version", [V0_3, V0_4])
+@pytest.mark.parametrize("origin", [Origin.RECOVERY, Origin.FORCE, Origin.FORK])
+def test_only_a_recovery_and_a_force_remember_the_generation_that_they_leave(origin: Origin, version: Version) -> None:
+    record = MemberRecord("n1", (), (), 0)
+    configuration = Configuration((1,), members={1: record}, version=version, generation=7)
+    for each in (origin, Origin.FORCE):  # the second before a backup has begun
+        configuration = Configuration.decode(configuration.alone(1, record).branched(each, LOG_START, 0, 1, 1).encode())
+    assert (configuration.generation, configuration.left_generation) == (
+        0,
+        7 * (version == V0_4 and origin != Origin.FORK),
+    )
