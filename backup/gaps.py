@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from itertools import groupby, islice, pairwise
 from typing import Final, Literal, NamedTuple
 
-from backup.catalog import History, point_text
+from backup.catalog import Catalog, History, point_text
 from backup.names import Point
+from protocol.timeline import Origin
+from storage.mvcc.store import skipped_revisions
 
 Cause = Literal["files", "election", "clock"]
 
@@ -41,6 +43,21 @@ def gaps_of(history: History) -> list[Gap]:
         for _, same in groupby(_new_epochs(points), lambda gap: (gap.before, gap.cause)):
             gaps.append(next(same))
     return sorted(gaps, key=lambda gap: gap.after)
+
+
+def gap_before(catalog: Catalog, history: History) -> Gap | None:
+    """Return the gap of revisions after the generation before it. Entries would not do: hash checks are held back."""
+    moved = [each for each in catalog.earlier(history) if history.has_moved_from(each)]
+    earlier = moved[-1] if moved else catalog.parent(history)[0]
+    if not (earlier and earlier.spans and history.spans and history.about):
+        return None
+    last, first, later = earlier.spans[-1].last, history.spans[0].first, history.timelines_after(earlier)
+    if history.end.unix_ms - first.unix_ms >= history.about.keep_ms:  # its first copy can have been deleted since
+        return None
+    steps = [(each, parent) for parent, each in pairwise(history.about.lineage) if each in later]
+    skipped = sum(skipped_revisions(each, parent.unix_ms) for each, parent in steps if each.origin == Origin.RECOVERY)
+    has_all = any(last.index >= each.last_inherited for each in later[:1])
+    return None if has_all or first.revision <= last.revision + skipped else Gap(last, first, "files")
 
 
 def may_be_unsure(history: History, unix_ms: int) -> bool:

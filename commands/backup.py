@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime, timedelta
-from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Final
 from zlib import crc32
@@ -25,7 +24,7 @@ from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.clocks import clock_error_text, errors_of, measurements, unmeasured, without_note
-from backup.gaps import gaps_of, may_be_unsure
+from backup.gaps import Gap, gap_before, gaps_of, may_be_unsure
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -247,8 +246,9 @@ class Source:
         if history.has_lost_files():
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
         self._archive.check_written(self._history, written)
-        for before, after in pairwise(history.spans):
-            typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
+        for after, before, cause in _gaps(catalog, history):
+            if before and cause == "files":
+                typer.echo(f"warning: there is a gap from {point_text(after)} to {point_text(before)}", err=True)
         return end
 
     def _verify_copies(self, directory: Path, *, every_copy: bool) -> Point:
@@ -313,6 +313,10 @@ def revision_by_clock(highest: int, began_ms: int) -> int:
     return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
 
 
+def _gaps(catalog: Catalog, history: History) -> list[Gap]:
+    return [*filter(None, [gap_before(catalog, history)]), *gaps_of(history)]
+
+
 def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
     about, (parent, child) = history.about, catalog.parent(history)
     return {
@@ -327,7 +331,7 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
         "restorable": [{"from": span.first._asdict(), "to": span.last._asdict()} for span in history.spans],
         "gaps": [
             {"after": gap.after._asdict(), "before": gap.before and gap.before._asdict(), "cause": gap.cause}
-            for gap in gaps_of(history)
+            for gap in _gaps(catalog, history)
         ],
         "lacks": list(about.lacks if about else ()),
         "end": history.end._asdict(),
@@ -337,12 +341,12 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
     }
 
 
-def _lines(history: History) -> Iterator[str]:
+def _lines(catalog: Catalog, history: History) -> Iterator[str]:
     size = size_text(sum(file.size for file in history.listed))
     yield f"files {len(history.listed)}, full copies {len(history.copies)}, {size}"
     for span in history.spans:
         yield f"restorable from {point_text(span.first)} to {point_text(span.last)}"
-    yield from (gap.text for gap in gaps_of(history))
+    yield from (gap.text for gap in _gaps(catalog, history))
     for began_ms in history.about.lacks if history.about else ():
         yield f"it lacks the last entries of generation {began_ms}, as after a rollback of the disks"
     if history.recipients:
@@ -372,7 +376,7 @@ def list_generations(url: Url, as_json: Annotated[bool, typer.Option("--json", h
     if not rows:
         raise ArchiveError(f"{url}: has no backup")
     for depth, history in rows:
-        for line in (catalog.title(history), *(f"  {each}" for each in _lines(history))):
+        for line in (catalog.title(history), *(f"  {each}" for each in _lines(catalog, history))):
             typer.echo("    " * depth + line)
     return None
 

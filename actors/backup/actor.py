@@ -26,6 +26,7 @@ from backup.branches import count_rivals, refuse_fork
 from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.checkpoint import Checkpoint, check, describe
 from backup.entries import last_write
+from backup.gaps import Gap, gap_before
 from backup.losses import find_losses
 from backup.names import Copy, Generation, Point
 from backup.plans import DAY_MS, with_keep
@@ -140,6 +141,7 @@ class BackupActor:
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
+        self._gap_before: Gap | None = None
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
         self._clock_offset_ms = 0
@@ -698,6 +700,7 @@ class BackupActor:
         if max((span.last.index for span in history.spans), default=0) < restorable:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
+        self._gap_before = gap_before(catalog, history)
         self._clock.on_listing(history)
         if (yield from self._look_for_clone(history.ends)):
             self._known_index = max(self._known_index, written)
@@ -956,6 +959,7 @@ class BackupActor:
 
     def _report(self) -> BackupReported:
         first, last = self._spans[-1].first if self._spans else None, self._restorable
+        gap = self._spans[-2].last if len(self._spans) > 1 else self._gap_before and self._gap_before.after
         progress = BackupProgress(
             from_revision=first.revision if first else None,
             from_time=first.unix_ms / 1000 if first else None,
@@ -963,7 +967,7 @@ class BackupActor:
             to_time=max(last.unix_ms, first.unix_ms) / 1000 if first else None,
             to_term=last.term if first else None,
             to_index=last.index if first else None,
-            gap_time=self._spans[-2].last.unix_ms / 1000 if len(self._spans) > 1 else None,
+            gap_time=gap.unix_ms / 1000 if gap and first else None,
             failing=tuple(sorted(self._tasks.failures)),
             verified_time=self._verified_s or None,
             has_failed_verification=self._has_failed_verification or None,

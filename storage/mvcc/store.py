@@ -64,6 +64,12 @@ class BatchResults(NamedTuple):
     """The responses of the results that are `QUEUED`. They need the history that was not compacted before the entry."""
 
 
+def skipped_revisions(recovery: Timeline, parent_ms: int) -> int:
+    """Return the step of a recovery. It grows with the parent's age, so it also passes an earlier one from that."""
+    age_ms = min(max(recovery.unix_ms - parent_ms, 0), AGE_MS_MAX) if parent_ms else 0
+    return REVISION_MARGIN + age_ms * REVISIONS_PER_S // 1000
+
+
 def _last_timeline(packed_lineage: bytes | None) -> tuple[int, bool]:
     """Return its id, and whether it follows another history. A restore can hide before an upgrade or a takeover."""
     for last in unpack_lineage(packed_lineage)[-1:]:
@@ -326,13 +332,9 @@ class MvccStore(CommandHandlers):
             self._writer.unwritten.changes.update(self._with_origin(self._member, kin))
 
     def _skip_lost_revisions(self, recovery: Timeline, parent_ms: int) -> None:
-        """Otherwise a watch would resume in another history, and new locks would get the tokens of lost ones.
-
-        The step grows with the parent's age, so that it also passes an earlier recovery from the same one.
-        """
-        age_ms = min(max(recovery.unix_ms - parent_ms, 0), AGE_MS_MAX) if parent_ms else 0
+        """Otherwise a watch would resume in another history, and new locks would get the tokens of lost ones."""
         shared = max(self.revision - recovery.open_revisions, 1)
-        self.revision += REVISION_MARGIN + age_ms * REVISIONS_PER_S // 1000
+        self.revision += skipped_revisions(recovery, parent_ms)
         self.lost = (*self.lost, (shared, self.revision))
         self._writer.unwritten.changes[LOST_KEY] = b"".join([LOST.pack(*each) for each in self.lost])
 

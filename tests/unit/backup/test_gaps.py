@@ -6,15 +6,19 @@ from unittest import mock
 
 import pytest
 from test_archive import HOUR_MS, World
+from test_deposed_leader import Leader
 
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
+from actors.runtime.effects import Send
 from backup.catalog import ArchiveError, OutOfReach
+from backup.gaps import gap_before
 from commands.backup import Source, list_generations
 from protocol.commands import EMPTY_BATCH
 from protocol.documents.history import Time
 from protocol.documents.rpc import encode
 from protocol.entries import LOG_START, EntryKind, with_time
+from protocol.messages.raft_backup import BackupReported
 from protocol.timeline import Origin
 from protocol.versions import V0_3, V0_4, Version
 from raft.configuration import Configuration
@@ -200,3 +204,62 @@ def test_plan_warns_of_each_time_that_only_the_replay_refuses(cause: str, capsys
     assert [unix_ms for unix_ms in refused if not plan_warns(world, unix_ms, capsys)] == []
     assert not plan_warns(world, world.now_ms - 500, capsys)
     assert plan_warns(world, first_ms + 500, capsys) == (first_ms + 500 in refused)
+
+
+def begin_generation(world: World, way: str) -> None:
+    world.archived = len(world.entries)
+    if way == "move":
+        return world.move(HOUR_MS)
+    with mock.patch.object(world, "copy"):
+        world.branch(Origin[way.upper()], HOUR_MS)
+    apply_without_time(world, EntryKind.CONFIGURATION, Configuration((1,), timelines=world.lineage).encode())
+    world.archived = len(world.entries)
+    world.copy()
+    return None
+
+
+@pytest.mark.parametrize("missing", ["nothing", "hash checks", "writes"])
+@pytest.mark.parametrize("way", ["move", "force", "recovery"])
+def test_revisions_between_two_generations_are_a_gap(
+    way: str, missing: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    world = world_at(V0_4)
+    apply_without_time(world, EntryKind.CONFIGURATION, Configuration((1,), timelines=world.lineage).encode())
+    world.describe(HOUR_MS)
+    last = world.log().last
+    if missing == "writes":
+        world.put(b"key")
+    elif missing == "hash checks":
+        world.apply(EntryKind.COMMANDS, EMPTY_BATCH)
+    begin_generation(world, way)
+    text, document = listed(world, capsys)
+    gaps = [(gap["after"]["index"], gap["before"]["index"]) for gap in document["gaps"] if gap["cause"] == "files"]
+    assert gaps == [(last.index, world.point.index)] * (missing == "writes")
+    assert ("log files are missing" in text) == (missing == "writes")
+
+
+def test_copy_that_the_retention_has_deleted_leaves_no_gap_before_its_generation() -> None:
+    world = world_at(V0_4)
+    world.describe(9 * HOUR_MS)
+    world.move(HOUR_MS)
+    for _ in range(4):
+        world.seconds(1, HOUR_MS)
+        world.copy()
+        world.tidy(HOUR_MS)
+    catalog = world.archive.catalog()
+    first, second = catalog.with_data()
+    assert first.end.revision < second.spans[0].first.revision
+    assert gap_before(catalog, second) is None
+
+
+def test_leader_reports_the_gap_before_its_generation() -> None:
+    leader = Leader(0)
+    store = leader.store
+    store.describe(HOUR_MS)
+    last_ms = store.now_ms
+    store.put(b"key")
+    store.move(HOUR_MS)
+    point = {"applied": store.point.index, "commit": store.point.index, "generation": store.generation.began_ms}
+    leader.read = leader.read.model_copy(update={"lineage": store.lineage, **point})
+    sent = [each.message for each in leader.run(2000) if isinstance(each, Send)]
+    assert [each for each in sent if isinstance(each, BackupReported)][-1].progress["gap_time"] == last_ms / 1000
