@@ -69,9 +69,14 @@ def may_be_unsure(history: History, unix_ms: int) -> bool:
     )
 
 
+def _is_next_time(point: Point, first: Point) -> bool:
+    """A sure time is earlier if a leap has been given up."""
+    return point.unix_ms > first.unix_ms or (point.unix_ms < first.unix_ms and not point.is_doubtful)
+
+
 def _new_epochs(points: list[Point]) -> Iterator[Gap]:
     for at, (last, first) in enumerate(pairwise(points), 1):
         if first.term != last.term or first.doubts > last.doubts + last.is_doubtful:
             # The first entry of a term has no time, so the first file can end with the time before the gap.
-            later = (each for each in islice(points, at, None) if each.unix_ms > first.unix_ms)
+            later = (each for each in islice(points, at, None) if _is_next_time(each, first))
             yield Gap(last, next(later, None), "election" if first.term != last.term else "clock")

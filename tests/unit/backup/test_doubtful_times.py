@@ -11,6 +11,7 @@ from test_archive import HOUR_MS, World
 
 from backup import plans
 from backup.catalog import ArchiveError, Target
+from backup.gaps import gaps_of
 from backup.names import Point
 from backup.replay import begin_new_cluster
 from protocol.commands import EMPTY_BATCH
@@ -599,6 +600,23 @@ def test_a_clock_that_was_far_ahead_at_version_0_3_spoils_no_later_time(doubtful
     story.made_ms = {revision: at for revision, at in story.made_ms.items() if revision > 5 or not is_compacted}
     assert story.check()[-2:] == [7 + doubtful, 8 + doubtful]
     assert not story.world.store.doubts % 2
+
+
+def test_the_backup_ages_and_its_gaps_end_after_a_clock_that_was_far_ahead_at_version_0_3() -> None:
+    story = upgraded_after(YEAR_MS)
+    world = story.world
+    world.start()
+    world.log()
+    world.unix_ms = story.true_ms
+    world.copy()
+    story.write(2)
+    assert all(gap.before for gap in gaps_of(world.history()))
+    for _ in range(3):
+        story.true_ms += HOUR_MS
+        story.write(1)
+        world.copy()
+        world.tidy(HOUR_MS)
+    assert world.history().spans[0].first.revision == world.store.revision - 1
 
 
 @pytest.mark.parametrize("earlier", [0, 1])
