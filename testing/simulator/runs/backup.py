@@ -48,6 +48,7 @@ from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.power_cut_disk import SimDisk
 
 STORIES: Final = (run_seed, run_lease_seed, run_auth_seed, run_repair_seed)
+NO_FALSE_ALARM: Final = "only a lost file is reported as vanished"
 QUIET_TIMEOUTS: Final = 4
 AGING: Final = Options(ticks=400, clients=1, fault_plan=FaultPlan(NO_NETWORK_FAULTS, {"false_refusal": 0.1}))
 """Half the seeds of the first story. The others seldom delete a copy: the time across an election makes none old."""
@@ -199,6 +200,8 @@ class BackupRun:
                 raise SimulationFailed("a restore has the cluster's state", f"revision {revision} has other keys")
         if world.counts["log_backup_verification_failed"]:
             raise SimulationFailed("a sound backup is verified", "a member has logged backup_verification_failed")
+        if world.counts["log_backup_vanished"]:
+            raise SimulationFailed(NO_FALSE_ALARM, "a member has logged backup_vanished")
 
 
 def _rows(store: MvccStore) -> Rows:

@@ -22,6 +22,7 @@ from config.backup import BackupConfig
 from storage.mvcc.records import KV, KV_END
 from testing.simulator.cluster.machine import Machine
 from testing.simulator.cluster.timeline_world import TimelineWorld
+from testing.simulator.runs.backup import NO_FALSE_ALARM
 from testing.simulator.runs.failures import SimulationFailed
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.report import Report, reporting
@@ -131,6 +132,8 @@ class SharedBucket(MemoryBucket):
 
     def check(self) -> None:
         """Ask each generation for its revisions and for times, and the whole backup for its end."""
+        if self._world.counts["log_backup_vanished"] and not self._is_spoiled:
+            raise SimulationFailed(NO_FALSE_ALARM, "a member has logged backup_vanished")
         catalog, ends = self._archive.catalog(), {}
         for history in catalog.with_data():
             last = history.spans[-1].last if history.spans else None
