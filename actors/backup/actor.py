@@ -144,13 +144,12 @@ class BackupActor:
         self._gap_before: Gap | None = None
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
-        self._clock_offset_ms = 0
         self._quiet_since, self._listed_at, self._listing_ms = Millis(0), Millis(0), 0
         """When a log file was last written or the bucket listed; when it was listed, and how long that took."""
         self._stop_at: Millis | None = None
         self._is_filled = False
         """Raft's log has filled since the last round of reads began."""
-        self._verified_s, self._has_failed_verification = 0, False
+        self._clock_offset_ms, self._verified_s, self._has_failed_verification = 0, 0, False
         self._reported: BackupReported | None = None
         self._add_handlers()
 
