@@ -132,7 +132,8 @@ class SharedBucket(MemoryBucket):
 
     def check(self) -> None:
         """Ask each generation for its revisions and for times, and the whole backup for its end."""
-        if self._world.counts["log_backup_vanished"] and not self._is_spoiled:
+        has_one_keep = len(set(self._keeps.values())) == 1  # a child misses what its running parent keeps less long
+        if self._world.counts["log_backup_vanished"] and has_one_keep and not self._is_spoiled:
             raise SimulationFailed(NO_FALSE_ALARM, "a member has logged backup_vanished")
         catalog, ends = self._archive.catalog(), {}
         for history in catalog.with_data():
