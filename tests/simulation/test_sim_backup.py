@@ -20,6 +20,7 @@ from testing.simulator.runs.backup import AGING, STORIES, run_backup_seed
 from testing.simulator.runs.options import Options
 from testing.simulator.runs.report import Report
 from testing.simulator.runs.shared_backup import EXACT, KEPT, NOT_CHOSEN, run_shared_backup_seed
+from testing.simulator.storage.faulty_bucket import MemoryBucket
 
 write_log, entries, deletions = Archive.write_log, Archive.entries, plans.deletions
 TWO_LEADERS = Options(nodes=3, fault_plan=FaultPlan(NO_NETWORK_FAULTS, {"false_refusal": 1.5}))
@@ -84,8 +85,8 @@ def failed_upload_counts_as_done(patch: pytest.MonkeyPatch) -> None:
 
     def planted(*arguments):
         with contextlib.suppress(BucketFailed):
-            write_log(*arguments)
-        return True
+            return write_log(*arguments)
+        return write_log(Archive(MemoryBucket()), *arguments[1:])
 
     patch.setattr(Archive, "write_log", planted)
 
