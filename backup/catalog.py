@@ -124,6 +124,9 @@ class About(BaseModel):
     """The indexes at which its last spans and gaps have begun, and that of its last copy. They show what is gone."""
     reached: Count = 0
     """Its last index at the last listing. Without it, a backup that lacks all later log files would look complete."""
+    restorable: Count = 0
+    restorable_ms: Count = 0
+    """Its last restorable entry then, and the time of that. A later gap or generation does not hide its loss."""
     served: tuple[int, ...] = Field((), fail_fast=True)
     """The requests for a copy that it has followed. The bucket may refuse to delete them."""
     damaged: tuple[str, ...] = Field((), max_length=STARTS_MAX, fail_fast=True)
@@ -222,6 +225,7 @@ class History:
         moments = sorted((each for each in valid if isinstance(each, LogFile | Copy)), key=_point_of)
         self.end = _point_of(moments[-1]) if moments else NOWHERE
         """The latest point of a valid file, restorable or not."""
+        self._known_end = NOWHERE
         unread_moments = self._unread_moments(moments)
         self.named_end = max([self.end, *map(_point_of, unread_moments)])
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
@@ -332,8 +336,7 @@ class History:
             for before, after in pairwise(points)
             if after.doubts - after.is_doubtful > before.doubts + 1 and after.doubts > told
         ]
-        for doubts, unix_ms in (*hidden, *(each for copy in self.manifests.values() for each in copy.taken_back)):
-            self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
+        self._take_back([*hidden, *(each for copy in self.manifests.values() for each in copy.taken_back)])
         return bool(hidden)
 
     @property
@@ -458,19 +461,23 @@ class History:
     def learn_times(self, child: History) -> None:
         """Take the doubts of a later generation, whose clock can show that this one was ahead.
 
-        Those of a branch count only if it has begun before the time of its branch point. None count if this one has
-        run beside it: then it has a clock of its own to contradict, and a drill must not spoil its times.
+        All those of its own timeline count, and those of a branch only if it has begun before the time of its branch
+        point. None count if this one has run beside it: then it has a clock of its own to contradict, and a drill must
+        not spoil its times.
         """
         later = child.timelines_after(self)
-        if not later or self.has_run_beside(child):
+        if self.has_run_beside(child):
             return
-        shared = max((point for point in self.points if point.index <= later[0].branch.index), default=NOWHERE)
-        branch_ms = (later[0].branch_ms if later[0].origin == Origin.RESTORE else 0) or shared.unix_ms
-        began_ms, told = min(later[0].unix_ms or branch_ms, child.generation.began_ms), {}
+        index = later[0].branch.index if later else child.points[0].index if child.points else 0
+        branch_ms = max((point for point in self.points if point.index <= index), default=NOWHERE).unix_ms
+        began_ms, told = child.generation.began_ms, {}
+        for first in later[:1]:
+            branch_ms = (first.branch_ms if first.origin == Origin.RESTORE else 0) or branch_ms
+            began_ms = min(first.unix_ms or branch_ms, began_ms)
         error_ms = branch_ms - began_ms
         is_contradicted = error_ms > STEP_MS_MAX
         if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
-            continues = child.continues(self)
+            continues = not later or child.continues(self)
             told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
         if is_contradicted:
             since_ms = began_ms
@@ -478,8 +485,16 @@ class History:
                 # Without the child's doubts, any start of the day before can explain it; and any at all a larger error.
                 since_ms = branch_ms - ZONES_MS if error_ms <= ZONES_MS else 1
             told[self.end.doubts + 1] = min(since_ms, told.get(self.end.doubts + 1, since_ms))
-        for doubts, unix_ms in told.items():
+        self._take_back(told.items())
+
+    def _take_back(self, times: Iterable[tuple[int, int]]) -> None:
+        for doubts, unix_ms in times:
             self._first_ms[doubts] = min(unix_ms, self._first_ms.get(doubts, unix_ms))
+
+    def remember(self, earlier: History) -> None:
+        """Keep the doubts and the end of an earlier listing of this generation. This one can lack files."""
+        self._take_back(earlier._first_ms.items())
+        self._known_end = max(earlier.end, earlier._known_end)
 
     def has_doubts_since(self, target: Target) -> bool:
         """Return whether a doubt can cover a time, because none of its sure points up to then has outlasted all."""
@@ -514,6 +529,9 @@ class History:
         """Return the latest copy from which `target` can be restored, or raise `ArchiveError`."""
         earlier = [copy for copy in self.copies if target.distance_from(self._corrected(start_of(copy))) >= 0]
         if earlier and self.leads_to(earlier[-1].point, target):
+            if target.is_end and self.end.index < self._known_end.index:
+                last = f"the file that ends with {point_text(self._known_end)}"
+                raise self.refusal(self.end, f"{last} {UNREADABLE}, although an earlier listing had it")
             return earlier[-1]
         if earlier:
             raise self.refusal_of(target, self.reach(earlier[-1].point))
@@ -562,7 +580,10 @@ class History:
         if not self.spans:
             return bool(noted.starts)
         starts = {span.first.index for span in self.spans[may_have_aged:][-STARTS_MAX:]} - set(noted.starts)
-        ends = [at for at in noted.gaps if not (may_have_aged and at < self.spans[0].first.index)]
+        # A skipped entry and a clone's files also end a span early, and are reported as such.
+        skips = {self.manifests[copy].skipped for copy in self.copies if copy.point.index >= noted.copied}
+        last = [noted.restorable] if noted.restorable and len(skips) < 2 and not self.is_forked else []
+        ends = [at for at in (*noted.gaps, *last) if not (may_have_aged and at < self.spans[0].first.index)]
         is_cut = not all(any(first.index <= at <= last.index for first, last in self.spans) for at in ends)
         return is_cut or (bool(noted.starts) and any(noted.starts[0] < at <= noted.copied for at in starts))
 
@@ -740,9 +761,10 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self.has_newer = has_newer
-        for history in reversed(self.with_data()):
-            if parent := self.parent(history)[0]:
-                parent.learn_times(history)
+        # Each passes on what it has learnt. Terms tell the order, because a wrong clock can have given the names.
+        for history in sorted(self.with_data(), key=lambda each: min(each.points, default=each.end).term)[::-1]:
+            for earlier in self.earlier(history):
+                earlier.learn_times(history)
 
     def with_data(self) -> list[History]:
         """Return the generations that have a valid copy or log file."""
@@ -828,12 +850,23 @@ class Catalog:
         return [each for each in self.histories.values() if each.is_lost and is_later(each)]
 
     def parent(self, history: History) -> tuple[History | None, Timeline | None]:
-        """Return the nearest generation of an earlier timeline, and the timeline that has branched from it."""
+        """Return the nearest generation of an earlier timeline, and the timeline that has branched from it.
+
+        Of several it is the last one that has begun by the branch point, unless only an earlier one has that entry.
+        """
         lineage = history.about.lineage if history.about else ()
         for ancestor, child in reversed(list(pairwise(lineage))):
-            for other in self.of_timeline(ancestor.id):
+            found, index = self.of_timeline(ancestor.id), child.last_inherited
+            begun = [each for each in found if each.points and each.points[0].index <= index]
+            for other in ([each for each in begun if index <= each.end.index] or begun or found[:1])[-1:]:
                 return other, child
         return None, None
+
+    def earlier(self, history: History) -> list[History]:
+        """Return all generations of its parent's timeline, and then those of its own that have begun before it."""
+        line = [each.about.lineage for each in (self.parent(history)[0], history) if each and each.about]
+        found = [each for lineage in line for last in lineage[-1:] for each in self.of_timeline(last.id)]
+        return found[: found.index(history)] if history in found else found
 
     def replaced_by_hand(self, history: History) -> History | None:
         """Return the last ancestor after which a person has begun a timeline, and not a restore at the start."""

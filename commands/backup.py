@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime, timedelta
-from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Final
 from zlib import crc32
@@ -25,7 +24,7 @@ from backup.archive import Archive, FileDamaged, KeyMissing
 from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.clocks import clock_error_text, errors_of, measurements, unmeasured, without_note
-from backup.gaps import gaps_of
+from backup.gaps import Gap, gap_before, gaps_of, may_be_unsure
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -66,6 +65,10 @@ def fixed_moment(to: str) -> Moment:
     raise ConfigError(f'--to: give a date and a time. If this clock is right, that is --to "{moment_text(moment)}"')
 
 
+def _extent(catalog: Catalog) -> tuple[int, int]:
+    return len(catalog.with_data()), sum(each.end.index for each in catalog.with_data())
+
+
 class Source:
     """A moment in a backup, which its listing shows as restorable."""
 
@@ -78,15 +81,21 @@ class Source:
         cluster: int | None = None,
         *,
         may_be_drill: bool = False,
+        known: History | None = None,
     ) -> None:
+        """`known` is the generation as an earlier listing has shown it."""
         entry = re.fullmatch(f"{ENTRY_PREFIX}([0-9]{{1,18}})", to)
         self._target = Target(index=int(entry[1])) if entry else Target.of(None if to == END else fixed_moment(to))
         self._archive = open_archive(url, identities or ())
         if reason := stale_listing(url):
             typer.echo(f"warning: {reason}; mount it anew, or give the URL of the bucket itself", err=True)
         # Twice, because a web page in place of a listing's later page looks like its end.
-        catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=lambda each: len(each.with_data()))
+        catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=_extent)
         self._history = catalog.choose(self._target, generation)
+        if known is not None:
+            if known.generation != self._history.generation:
+                raise ArchiveError(f"an earlier listing had {known.generation.folder} as the latest generation")
+            self._history.remember(known)
         if generation is None and self._target.unix_ms is None and not self._target.is_end:
             catalog.refuse_before_gap(self._history, self._target, f"--generation {self._history.generation.began_ms}")
         self._copy = self._history.base(self._target)
@@ -142,6 +151,9 @@ class Source:
             typer.echo("warning: --to is refused if that is a time of cluster version 0.3", err=True)
         elif problem := clock_error_text(self._history, self._target):
             typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
+        if self._target.unix_ms is not None and may_be_unsure(self._history, self._target.unix_ms):
+            near = "that time is in or near a gap or a doubtful time, and only the log has their bounds"
+            typer.echo(f"warning: {near}; --to is refused if it is within them", err=True)
         typer.echo(
             f"From {self._title}.\n"
             f"The restore reads {size_text(self._bytes_from(self._copy))}: the copy of "
@@ -158,7 +170,7 @@ class Source:
         columns = (*Progress.get_default_columns(), DownloadColumn())
         with (
             Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress,
-            replaying(self._archive, directory) as replay,
+            replaying(self._archive, directory, self._history) as replay,
         ):
             task = progress.add_task("reading the backup", total=total_bytes)
             replay.on_progress = lambda size: progress.advance(task, size)
@@ -234,8 +246,9 @@ class Source:
         if history.has_lost_files():
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
         self._archive.check_written(self._history, written)
-        for before, after in pairwise(history.spans):
-            typer.echo(f"warning: there is a gap from {point_text(before.last)} to {point_text(after.first)}", err=True)
+        for after, before, cause in _gaps(catalog, history):
+            if before and cause == "files":
+                typer.echo(f"warning: there is a gap from {point_text(after)} to {point_text(before)}", err=True)
         return end
 
     def _verify_copies(self, directory: Path, *, every_copy: bool) -> Point:
@@ -300,6 +313,10 @@ def revision_by_clock(highest: int, began_ms: int) -> int:
     return int(max(after_backup, (now_s - INCARNATION_EPOCH_S) * REVISIONS_PER_S))
 
 
+def _gaps(catalog: Catalog, history: History) -> list[Gap]:
+    return [*filter(None, [gap_before(catalog, history)]), *gaps_of(history)]
+
+
 def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
     about, (parent, child) = history.about, catalog.parent(history)
     return {
@@ -314,7 +331,7 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
         "restorable": [{"from": span.first._asdict(), "to": span.last._asdict()} for span in history.spans],
         "gaps": [
             {"after": gap.after._asdict(), "before": gap.before and gap.before._asdict(), "cause": gap.cause}
-            for gap in gaps_of(history)
+            for gap in _gaps(catalog, history)
         ],
         "lacks": list(about.lacks if about else ()),
         "end": history.end._asdict(),
@@ -324,12 +341,12 @@ def _as_json(catalog: Catalog, history: History) -> dict[str, object]:
     }
 
 
-def _lines(history: History) -> Iterator[str]:
+def _lines(catalog: Catalog, history: History) -> Iterator[str]:
     size = size_text(sum(file.size for file in history.listed))
     yield f"files {len(history.listed)}, full copies {len(history.copies)}, {size}"
     for span in history.spans:
         yield f"restorable from {point_text(span.first)} to {point_text(span.last)}"
-    yield from (gap.text for gap in gaps_of(history))
+    yield from (gap.text for gap in _gaps(catalog, history))
     for began_ms in history.about.lacks if history.about else ():
         yield f"it lacks the last entries of generation {began_ms}, as after a rollback of the disks"
     if history.recipients:
@@ -359,7 +376,7 @@ def list_generations(url: Url, as_json: Annotated[bool, typer.Option("--json", h
     if not rows:
         raise ArchiveError(f"{url}: has no backup")
     for depth, history in rows:
-        for line in (catalog.title(history), *(f"  {each}" for each in _lines(history))):
+        for line in (catalog.title(history), *(f"  {each}" for each in _lines(catalog, history))):
             typer.echo("    " * depth + line)
     return None
 

@@ -22,12 +22,14 @@ from actors.runtime.actor import ActorMetrics, Source
 from actors.runtime.dispatch import Handlers
 from actors.runtime.effects import Effect, Halt, Log, Send
 from backup.archive import Archive, KeyMissing
+from backup.branches import count_rivals, refuse_fork
 from backup.catalog import NOWHERE, STARTS_MAX, About, ArchiveError, Catalog, History, Span, Target, start_of
 from backup.checkpoint import Checkpoint, check, describe
 from backup.entries import last_write
+from backup.gaps import Gap, gap_before
 from backup.losses import find_losses
 from backup.names import Copy, Generation, Point
-from backup.plans import with_keep
+from backup.plans import DAY_MS, with_keep
 from backup.replay import Replay
 from backup.succession import BEAT_MS, ceding, replacement_of
 from backup.witnesses import awaits_hash, complete_hashes, is_confirmed, is_contradicted, is_needed
@@ -52,7 +54,7 @@ from protocol.messages.raft_backup import (
     ReadLog,
     WriteOwed,
 )
-from protocol.timeline import Origin, backup_digest, has_fork
+from protocol.timeline import Origin
 from protocol.types import ClusterId, MemberId, Millis
 from storage.engine.disk import Disk
 from storage.engine.engine import Engine
@@ -139,15 +141,15 @@ class BackupActor:
         self._rest_until = 0
         """All members read their stores for a copy, so the growth of the log makes none due before this time."""
         self._spans: list[Span] = []
+        self._gap_before: Gap | None = None
         self._resumed = 0
         """The log files up to `_end` have no gap from this index on."""
-        self._clock_offset_ms = 0
         self._quiet_since, self._listed_at, self._listing_ms = Millis(0), Millis(0), 0
         """When a log file was last written or the bucket listed; when it was listed, and how long that took."""
         self._stop_at: Millis | None = None
         self._is_filled = False
         """Raft's log has filled since the last round of reads began."""
-        self._verified_s, self._has_failed_verification = 0, False
+        self._clock_offset_ms, self._verified_s, self._has_failed_verification = 0, 0, False
         self._reported: BackupReported | None = None
         self._add_handlers()
 
@@ -418,16 +420,8 @@ class BackupActor:
     def _list_before_writing(self) -> Task[Catalog]:
         catalog: Catalog = yield self._list
         read = yield from self._read(NOWHERE)
-        forks = [each.id for each in read.lineage if each.origin == Origin.FORK]
-        others = catalog.with_data()
         has_begun = any(key.began_ms == read.generation and each.is_in_use for key, each in catalog.histories.items())
-        is_own = has_begun or all(
-            each.about and any(at.id in forks[-1:] for at in each.about.lineage) for each in others
-        )
-        # An empty listing proves nothing: the original's files can be deleted, or their volume not mounted.
-        is_originals = backup_digest(self._config.url) in [each.parents_backup for each in read.lineage]
-        if is_originals or (has_fork(read.lineage) and not is_own):
-            raise ArchiveError("this cluster is a fork, and the backup is another cluster's; give another URL")
+        refuse_fork(catalog, read.lineage, self._config.url, has_begun=has_begun)
         seen = catalog
         if catalog.strangers and not has_begun and not self._archive.recipients:  # a restore can lose id and lineage
             seen = yield partial(self._archive.catalog, is_for_node=True)
@@ -502,8 +496,7 @@ class BackupActor:
             if is_own and (yield from self._read(end)).is_foreign:
                 is_own, lacks = False, (*lacks, read.generation)[-STARTS_MAX:]
         self._about = self._about.model_copy(update={"lacks": lacks})
-        if is_own and history.has_lost_notes:
-            self._on_vanished()
+        self._look_for_former(catalog, self._generation._replace(began_ms=read.generation or read.left_generation))
         has_moved = read.is_elsewhere and history.about is not None and history.about.peer_urls != read.peer_urls
         is_own &= not (has_moved or read.is_copy)  # an only voter that can be a drill
         for log in history.covered():  # a clone's file that the next tidying would delete
@@ -525,6 +518,14 @@ class BackupActor:
             self._end = Point(*read.end or NOWHERE)
             self._resumed, self._last = self._end.index, self._end
         self._tasks.log("info", "backup_started", generation=self._generation.began_ms, index=self._end.index)
+
+    def _look_for_former(self, catalog: Catalog, former: Generation) -> None:
+        """Report it if the generation that the log names has lost its notes, and keep up the alarm of the last day."""
+        history = catalog.histories.get(former) or History(former, [])
+        if former.began_ms and history.has_lost_notes:
+            self._on_vanished()
+        elif history.about and self._unix_ms - history.about.vanished_ms < DAY_MS:
+            self._about = self._about.model_copy(update={"vanished_ms": history.about.vanished_ms})
 
     def _begin_generation(self, catalog: Catalog, former_ms: int) -> Task[None]:
         """Write the first file before the log names the generation, so that every member can expect to find one."""
@@ -698,6 +699,7 @@ class BackupActor:
         if max((span.last.index for span in history.spans), default=0) < restorable:
             self._on_vanished()
         self._spans, self._resumed = history.spans, max(self._resumed, written)
+        self._gap_before = gap_before(catalog, history)
         self._clock.on_listing(history)
         if (yield from self._look_for_clone(history.ends)):
             self._known_index = max(self._known_index, written)
@@ -720,14 +722,7 @@ class BackupActor:
         self._about = self._about.model_copy(
             update={"branches": branches, "parted": parted, "vanished_ms": vanished_ms, "is_successor": is_successor}
         )
-        # After a restore to an earlier moment the parent is a branch too. That matters only if nobody can be asked.
-        ends = [each for each in catalog.tips() if each is not history and not history.has_moved_from(each)]
-        tips = [each.about for each in ends if each.about and each.about.lineage]
-        rivals = [about for about in tips if about.follows(self._about) or not self._about.follows(about)]
-        self._rivals = max(len(catalog.tips()) - 1, 0) if self._config.restore_at_start and not rivals else len(rivals)
-        self._rivals += len({*catalog.lost_after(history), *catalog.unread_beside(history)})
-        if self._config.restore_at_start:
-            self._rivals = (self._rivals or int(bool(catalog.replaced_by_hand(history)))) + len(catalog.strangers)
+        self._rivals = count_rivals(catalog, history, self._about, restores_at_start=self._config.restore_at_start)
         self._about = with_keep(self._about, history, self._config.keep_ms)
         noted = self._about if self._has_compared else history.about or self._about
         is_lossy, self._about = find_losses(
@@ -963,6 +958,7 @@ class BackupActor:
 
     def _report(self) -> BackupReported:
         first, last = self._spans[-1].first if self._spans else None, self._restorable
+        gap = self._spans[-2].last if len(self._spans) > 1 else self._gap_before and self._gap_before.after
         progress = BackupProgress(
             from_revision=first.revision if first else None,
             from_time=first.unix_ms / 1000 if first else None,
@@ -970,7 +966,7 @@ class BackupActor:
             to_time=max(last.unix_ms, first.unix_ms) / 1000 if first else None,
             to_term=last.term if first else None,
             to_index=last.index if first else None,
-            gap_time=self._spans[-2].last.unix_ms / 1000 if len(self._spans) > 1 else None,
+            gap_time=gap.unix_ms / 1000 if gap and first else None,
             failing=tuple(sorted(self._tasks.failures)),
             verified_time=self._verified_s or None,
             has_failed_verification=self._has_failed_verification or None,

@@ -11,13 +11,14 @@ from test_archive import HOUR_MS, World
 
 from backup import plans
 from backup.catalog import ArchiveError, Target
+from backup.gaps import gaps_of
 from backup.names import Point
 from backup.replay import begin_new_cluster
 from protocol.commands import EMPTY_BATCH
 from protocol.entries import LOG_START, EntryKind, with_time
 from protocol.errors import ClientError
 from protocol.timeline import Origin
-from protocol.versions import V0_3
+from protocol.versions import NEWEST, V0_3, Version
 from raft.configuration import Configuration
 from storage.bbolt import BoltFile
 from storage.mvcc.records import LINEAGE_KEY
@@ -33,10 +34,10 @@ YEAR_MS = 365 * 24 * HOUR_MS
 class Story:
     """Writes a second apart, with the true time of each revision."""
 
-    def __init__(self, *, is_upgraded: bool = False) -> None:
+    def __init__(self, *, is_upgraded: bool = False, version: Version = NEWEST) -> None:
         self.world = World(version=V0_3)
         self.true_ms, self.world.unix_ms = self.world.unix_ms, None
-        self.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+        self.world.apply(EntryKind.CONFIGURATION, Configuration((1,), version=version).encode())
         if not is_upgraded:
             self.world.apply(EntryKind.COMMANDS, with_time(EMPTY_BATCH, self.true_ms + 1))
         self.made_ms = {self.world.store.revision: self.true_ms}
@@ -573,3 +574,134 @@ def test_an_undone_leap_makes_no_time_sure_that_was_doubted_before_it() -> None:
     story.write(2, -600_000)
     story.write(3)
     assert story.world.store.revision - 1 in story.check()
+
+
+def upgraded_after(error_ms: int, *, is_compacted: bool = False) -> Story:
+    """Return a story whose revision 4 had a wrong clock at version 0.3, which never lets a time go back."""
+    story = Story(is_upgraded=True, version=V0_3)
+    story.write(1)
+    story.write(1, error_ms)
+    story.write(1, max(error_ms - 1000, 0))
+    if is_compacted:
+        story.world.compact(5)
+    story.world.unix_ms = None
+    story.world.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
+    return story
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("doubtful", [0, 2])
+def test_a_clock_that_was_far_ahead_at_version_0_3_spoils_no_later_time(doubtful: int, *, is_compacted: bool) -> None:
+    story = upgraded_after(YEAR_MS, is_compacted=is_compacted)
+    story.write(doubtful, is_doubtful=True)
+    story.write(2)
+    story.world.copy()
+    story.write(2)
+    story.made_ms = {revision: at for revision, at in story.made_ms.items() if revision > 5 or not is_compacted}
+    assert story.check()[-2:] == [7 + doubtful, 8 + doubtful]
+    assert not story.world.store.doubts % 2
+
+
+def test_the_backup_ages_and_its_gaps_end_after_a_clock_that_was_far_ahead_at_version_0_3() -> None:
+    story = upgraded_after(YEAR_MS)
+    world = story.world
+    world.start()
+    world.log()
+    world.unix_ms = story.true_ms
+    world.copy()
+    story.write(2)
+    assert all(gap.before for gap in gaps_of(world.history()))
+    for _ in range(3):
+        story.true_ms += HOUR_MS
+        story.write(1)
+        world.copy()
+        world.tidy(HOUR_MS)
+    assert world.history().spans[0].first.revision == world.store.revision - 1
+
+
+@pytest.mark.parametrize("earlier", [0, 1])
+def test_a_clock_that_is_far_behind_after_the_rise_answers_nothing_once_it_is_set(earlier: int) -> None:
+    story = upgraded_after(0)
+    story.write(earlier)
+    story.write(2, -YEAR_MS)
+    assert story.world.store.doubts % 2 == earlier, "a sure time of version 0.4 is not given up"
+    story.write(4)
+    assert story.check()[-1] == story.world.store.revision - 1
+
+
+@pytest.mark.parametrize("error_ms", [20_000, 600_000, YEAR_MS])
+@pytest.mark.parametrize("later", ["move", "move move", "rollback", "force", "force move", "move force"])
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_doubt_reaches_each_earlier_generation(later: str, error_ms: int, *, has_moved: bool) -> None:
+    story = Story()
+    world = story.world
+    world.describe(HOUR_MS)
+    story.write(2)
+    if has_moved:
+        world.move(HOUR_MS)
+    world.measure(0)
+    story.write(2)
+    story.true_ms += 1000
+    world.start()
+    story.write(3, error_ms)
+    world.measure(0)
+    wrong = world.generation
+    for step in later.split():
+        if step == "force":
+            world.branch(Origin.FORCE, HOUR_MS)
+        else:
+            world.move(HOUR_MS, lacks=(wrong.began_ms,) * (step == "rollback"))
+    story.write(2)
+    with pytest.raises(ArchiveError):
+        world.replay().restore("restored", wrong, Target(unix_ms=story.made_ms[7] + error_ms + 500))
+    with pytest.raises(ArchiveError, match="no sure time"):
+        world.replay().restore("restored", wrong, Target(unix_ms=story.made_ms[8] + 500))
+    assert world.replay().restore("restored", wrong, Target(unix_ms=story.made_ms[5] + 500)).revision == 5
+
+
+@pytest.mark.parametrize("is_drill", [False, True])
+def test_a_move_with_a_right_clock_and_a_drill_with_a_wrong_one_spoil_no_time(*, is_drill: bool) -> None:
+    story = Story()
+    world, first = story.world, story.world.generation
+    story.write(3)
+    world.measure(0)
+    world.describe(HOUR_MS, branches=(world.now_ms,) * is_drill)
+    world.move(HOUR_MS)
+    story.write(2, -600_000 * is_drill)
+    assert world.replay().restore("restored", first, Target(unix_ms=story.made_ms[4] + 500)).revision == 4
+
+
+@pytest.mark.parametrize("origin", [Origin.FORCE, Origin.RESTORE])
+@pytest.mark.parametrize("moves_after", [0, 1])
+def test_the_parent_is_the_generation_that_has_the_branch_point(origin: Origin, moves_after: int) -> None:
+    world = World()
+    world.describe(HOUR_MS)
+    world.move(HOUR_MS)
+    world.seconds(2)
+    parent, lineage = world.generation, world.lineage
+    world.branch(origin, HOUR_MS)
+    child, world.lineage = world.generation, lineage
+    for _ in range(moves_after):
+        world.move(HOUR_MS)
+    catalog = world.archive.catalog()
+    assert catalog.parent(catalog.histories[child])[0].generation == parent
+
+
+def test_a_doubt_reaches_a_grandparent_although_the_wrong_clock_has_named_the_parent() -> None:
+    story = Story()
+    world, first = story.world, story.world.generation
+    world.describe(HOUR_MS)
+    story.write(2)
+    world.start()
+    story.write(3, 600_000)
+    world.branch(Origin.FORCE, HOUR_MS)
+    world.start()
+    world.unix_ms = story.true_ms
+    with mock.patch.object(world, "describe"), mock.patch.object(world, "copy"):
+        world.branch(Origin.FORCE, HOUR_MS)
+    world.generation = first._replace(began_ms=story.true_ms)
+    world.describe(HOUR_MS)
+    story.write(2)
+    world.copy()
+    with pytest.raises(ArchiveError, match="no sure time"):
+        world.replay().restore("restored", first, Target(unix_ms=story.made_ms[6] + 500))

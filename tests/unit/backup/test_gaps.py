@@ -1,19 +1,24 @@
 """A time for which writes may be missing is refused, as is each of cluster version 0.3; `backup list` shows why."""
 
 import json
+from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
 from test_archive import HOUR_MS, World
+from test_deposed_leader import Leader
 
 from actd.calls import _read_revision
 from actd.errors import DoubtfulTime
+from actors.runtime.effects import Send
 from backup.catalog import ArchiveError, OutOfReach
-from commands.backup import list_generations
+from backup.gaps import gap_before
+from commands.backup import Source, list_generations
 from protocol.commands import EMPTY_BATCH
 from protocol.documents.history import Time
 from protocol.documents.rpc import encode
 from protocol.entries import LOG_START, EntryKind, with_time
+from protocol.messages.raft_backup import BackupReported
 from protocol.timeline import Origin
 from protocol.versions import V0_3, V0_4, Version
 from raft.configuration import Configuration
@@ -155,3 +160,106 @@ def test_list_shows_a_start_that_nothing_has_followed_and_a_rollback(capsys: pyt
     text, document = listed(world, capsys)
     assert [(gap["after"]["revision"], gap["before"]) for gap in document["gaps"]] == [(4, None)]
     assert (document["lacks"], "last entries of generation 7" in text) == ([7], True)
+
+
+def plan_warns(world: World, unix_ms: int, capsys: pytest.CaptureFixture[str]) -> bool:
+    with mock.patch("commands.backup.open_archive", return_value=world.archive):
+        to = datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat()
+        Source("", to, None, world.generation.began_ms).print_plan()
+    return "near a gap" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("cause", ["start", "start within a file", "jump", "doubt", "step back", "force"])
+def test_plan_warns_of_each_time_that_only_the_replay_refuses(cause: str, capsys: pytest.CaptureFixture[str]) -> None:
+    world = world_at(V0_4)
+    world.measure(0)
+    first_ms = world.now_ms
+    world.seconds(20)
+    if cause == "start":
+        restart(world)
+    elif cause == "start within a file":
+        world.unix_ms, world.term = world.now_ms + 9000, world.term + 1
+        apply_without_time(world, EntryKind.NOOP)
+    elif cause == "force":
+        forced = Configuration((1,), version=V0_4).branched(Origin.FORCE, LOG_START, 0, 1, 1)
+        apply_without_time(world, EntryKind.CONFIGURATION, forced.encode())
+        world.copy()
+        world.unix_ms += 9000
+    else:
+        world.unix_ms += {"jump": 60_000, "doubt": 0, "step back": -8000}[cause]
+        if cause == "jump":
+            apply_without_time(world, EntryKind.COMMANDS, with_time(EMPTY_BATCH, world.now_ms, has_jumped=True))
+        world.is_doubtful = True
+        world.seconds(3)
+        world.is_doubtful = False
+    world.seconds(20)
+    world.measure(0)
+    refused = []
+    for unix_ms in range(first_ms + 500, world.now_ms, 1000):
+        try:
+            world.restore(unix_ms=unix_ms)
+        except ArchiveError:
+            refused.append(unix_ms)
+    assert refused
+    assert [unix_ms for unix_ms in refused if not plan_warns(world, unix_ms, capsys)] == []
+    assert not plan_warns(world, world.now_ms - 500, capsys)
+    assert plan_warns(world, first_ms + 500, capsys) == (first_ms + 500 in refused)
+
+
+def begin_generation(world: World, way: str) -> None:
+    world.archived = len(world.entries)
+    if way == "move":
+        return world.move(HOUR_MS)
+    with mock.patch.object(world, "copy"):
+        world.branch(Origin[way.upper()], HOUR_MS)
+    apply_without_time(world, EntryKind.CONFIGURATION, Configuration((1,), timelines=world.lineage).encode())
+    world.archived = len(world.entries)
+    world.copy()
+    return None
+
+
+@pytest.mark.parametrize("missing", ["nothing", "hash checks", "writes"])
+@pytest.mark.parametrize("way", ["move", "force", "recovery"])
+def test_revisions_between_two_generations_are_a_gap(
+    way: str, missing: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    world = world_at(V0_4)
+    apply_without_time(world, EntryKind.CONFIGURATION, Configuration((1,), timelines=world.lineage).encode())
+    world.describe(HOUR_MS)
+    last = world.log().last
+    if missing == "writes":
+        world.put(b"key")
+    elif missing == "hash checks":
+        world.apply(EntryKind.COMMANDS, EMPTY_BATCH)
+    begin_generation(world, way)
+    text, document = listed(world, capsys)
+    gaps = [(gap["after"]["index"], gap["before"]["index"]) for gap in document["gaps"] if gap["cause"] == "files"]
+    assert gaps == [(last.index, world.point.index)] * (missing == "writes")
+    assert ("log files are missing" in text) == (missing == "writes")
+
+
+def test_copy_that_the_retention_has_deleted_leaves_no_gap_before_its_generation() -> None:
+    world = world_at(V0_4)
+    world.describe(9 * HOUR_MS)
+    world.move(HOUR_MS)
+    for _ in range(4):
+        world.seconds(1, HOUR_MS)
+        world.copy()
+        world.tidy(HOUR_MS)
+    catalog = world.archive.catalog()
+    first, second = catalog.with_data()
+    assert first.end.revision < second.spans[0].first.revision
+    assert gap_before(catalog, second) is None
+
+
+def test_leader_reports_the_gap_before_its_generation() -> None:
+    leader = Leader(0)
+    store = leader.store
+    store.describe(HOUR_MS)
+    last_ms = store.now_ms
+    store.put(b"key")
+    store.move(HOUR_MS)
+    point = {"applied": store.point.index, "commit": store.point.index, "generation": store.generation.began_ms}
+    leader.read = leader.read.model_copy(update={"lineage": store.lineage, **point})
+    sent = [each.message for each in leader.run(2000) if isinstance(each, Send)]
+    assert [each for each in sent if isinstance(each, BackupReported)][-1].progress["gap_time"] == last_ms / 1000
