@@ -69,8 +69,9 @@ def promote(connection: Connection, name: Name) -> None:
 def update(connection: Connection, name: Name, peer_url: str, yes: Yes = False) -> None:
     """Give a member another peer URL."""
     with connection.client() as client:
-        member = find_member(client, name)
-        confirm(f"Move {name} from {member.peer_urls[0]} to {peer_url}? A wrong URL cuts it off.", yes)
+        member = _awaited(client, name) or find_member(client, name)
+        place = f" from {member.peer_urls[0]}" if member.peer_urls else ", which has not returned,"
+        confirm(f"Move {name}{place} to {peer_url}? A wrong URL cuts it off.", yes)
         client.member_update(member.id, [peer_url])
     print_line(f"{name} is at {peer_url}.")
 

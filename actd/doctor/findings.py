@@ -358,7 +358,7 @@ def _awaited(reading: Reading) -> Iterator[Finding]:
         evidence = f"A recovery or a restore has gone on without it. {tolerance_text(reading)}"
         remedy = (
             f"Start it with {advice.start_text(reading.newest, each.name)}, and it joins again; one that has never "
-            f"started must be added anew.{rejoin} Only if its machine is gone for good:"
+            f"started must be added anew, and a moved one needs `member update`.{rejoin} If it is gone for good:"
         )
         steps = (f"actdctl member remove {each.member}",)
         if each in reading.newest.held_repairs:

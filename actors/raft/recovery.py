@@ -52,6 +52,7 @@ class Recovery:
         self._store = store
         self._backup = backup
         self._plan: Moves = {}
+        repairs.planned_urls = lambda member: self._plan.get(member, ())
         self._is_uncounted = self._is_restart = self._has_scrub_failed = False
         self._is_scrubbed: dict[int, bool] = {}
         """By the number of each `ContinueAlone`, because the command can run on several members at once."""

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from actors.raft.effects import ActorEffects
 from actors.raft.lost_disks import disk_verdict
 from actors.raft.peers import SILENT_ELECTION_TIMEOUTS, is_silent
-from actors.runtime.effects import DialPeer, SendPeer
+from actors.runtime.effects import DialPeer, Log, SendPeer
 from protocol import codec
 from protocol.damage import LOST_DISK, Damage, RepairStory, removed_member
 from protocol.documents.status import Named, Repair, WaitingRepair
@@ -48,6 +48,8 @@ class Waiting(NamedTuple):
     waits_for: str
     unreached_since: Millis
     """Its first request, or the last one that showed that it gets answers."""
+    is_in_place: bool
+    """It names its member's address or a planned one, or has got an answer there. Any copy has the member's ids."""
 
 
 class Repairs:
@@ -58,7 +60,10 @@ class Repairs:
         self._actor, self._is_contested = actor, is_contested
         self.doubt_about_store: Callable[[Raft], str] = lambda _core: ""
         """As `Recovery.doubt_about_store`."""
+        self.planned_urls: Callable[[MemberId], tuple[str, ...]] = lambda _member: ()
+        """Those in the last plan of a recovery that a person has confirmed."""
         self._waiting: dict[MemberId, Waiting] = {}
+        self._elsewhere: set[MemberId] = set()
         self._replaced: list[tuple[Millis, tuple[str, ...]]] = []
         """When this member has replaced a member at these URLs. An emptied directory cannot count its own repairs."""
         self._story = actor.identity.repair
@@ -66,7 +71,7 @@ class Repairs:
 
     def causes(self) -> tuple[tuple[MemberId, str], ...]:
         """Return the members whose nodes ask for a repair, each with its `Damage`."""
-        return tuple([(member, waiting.damage) for member, waiting in self._waiting.items()])
+        return tuple([(member, each.damage) for member, each in self._waiting.items() if each.is_in_place])
 
     def on_store_replaced(self, story: RepairStory) -> None:
         self._story, self._is_catching_up = story, True
@@ -88,7 +93,13 @@ class Repairs:
         verdict, reason = self._decide(
             core, committed, member, request, has_ticket=has_ticket, is_unreached=is_unreached
         )
-        self._waiting[member] = Waiting(now, request.damage, reason if verdict == "wait" else "", since)
+        is_in_place = has_ticket or names_address(committed, member, request) or self._is_planned(member, request)
+        if not is_in_place and is_unreached and member not in self._elsewhere:
+            self._elsewhere.add(member)
+            remedy = "stop it if it is a copy; if the member has moved there, run `actdctl member update`"
+            fields: dict[str, object] = {"member": f"{member:x}", "at": request.peer_urls[0][:200], "remedy": remedy}
+            self._actor.emit(Log("warning", "repair_asked_elsewhere", fields))
+        self._waiting[member] = Waiting(now, request.damage, reason if verdict == "wait" else "", since, is_in_place)
         views, awaited = committed.views(), committed.awaited().get(member)
         if awaited is not None and verdict == "wait":  # the node compares the name before it shows the ticket
             views += (MemberView(member, awaited.name, awaited.peer_urls, (), is_learner=True),)
@@ -133,7 +144,7 @@ class Repairs:
         # Its settings can be older than the table, so they count only if it gets no answers.
         if is_unreached and member in committed.returning and request.old_store == record.store != NO_STORE:
             peer_urls = moved_urls(record, parse_peer_urls(request.peer_urls) or ())
-            if peer_urls != record.peer_urls:
+            if peer_urls != record.peer_urls and self._is_planned(member, request):
                 core.changes.ask_without_answer(MemberChange(ChangeKind.UPDATE, member, peer_urls))
                 return "wait", "the change of its address"
         self._replaced = [each for each in self._replaced if core.now - each[0] < REPAIR_WINDOW_S * 1000]
@@ -166,6 +177,9 @@ class Repairs:
         membership.replace_member(core, member, new, request.store, has_lost_disk=disk == "count")
         return "wait", "the change of members"
 
+    def _is_planned(self, member: MemberId, request: RepairRequest) -> bool:
+        return not set(self.planned_urls(member)).isdisjoint(parse_peer_urls(request.peer_urls) or ())
+
     def _hold(self, core: Raft, member: MemberId) -> str:
         """Note in the member table that a repair waits for a person, and return the text that says so."""
         record = core.configuration.members.get(member)
@@ -187,10 +201,11 @@ class Repairs:
         """Update the status of waiting and awaited nodes, and of this node's last repair; log the end of that."""
         status = self._actor.metrics.status
         self._waiting = {key: each for key, each in self._waiting.items() if core.now - each[0] < WAITING_SHOWN_MS}
+        self._elsewhere &= self._waiting.keys()
         status.waiting_repairs = tuple(
             WaitingRepair(member=f"{member:x}", cause=each.damage, waits_for=each.waits_for)
             for member, each in self._waiting.items()
-            if each.waits_for
+            if each.waits_for and each.is_in_place
         )
         committed = membership.committed_configuration(core)
         status.awaited, status.held_repairs = _named(committed.awaited()), _named(committed.held())
@@ -217,6 +232,14 @@ def find_member(configuration: Configuration, request: RepairRequest) -> MemberI
         found += [member for member, record in table.items() if member == request.member and record.peer_urls]
         found += [member for member, record in table.items() if set(record.peer_urls) & set(request.peer_urls)]
     return found[0] if found else request.member if request.member in configuration.removed else NO_MEMBER
+
+
+def names_address(configuration: Configuration, member: MemberId, request: RepairRequest) -> bool:
+    """Return whether the settings of a node that asks have no other peer URLs than those of `member`."""
+    record = configuration.members.get(member) or configuration.returning.get(member)
+    if record is None or not record.peer_urls:
+        return True
+    return moved_urls(record, parse_peer_urls(request.peer_urls) or ()) == record.peer_urls
 
 
 def _obstacle(core: Raft, member: MemberId) -> str:

@@ -21,7 +21,7 @@ from actors.raft.effects import ActorEffects
 from actors.raft.lost_data import halt_for_loss
 from actors.raft.peers import ANNOUNCED_ELECTION_TIMEOUTS, PeerAddresses, is_silent
 from actors.raft.probes import PeerProbes
-from actors.raft.repairs import find_member
+from actors.raft.repairs import find_member, names_address
 from actors.raft.rival import Rival, counted, shared_until, view_of
 from actors.raft.vanished import RIVAL_ELECTION_TIMEOUTS, Vanished, listed_urls, places_of
 from actors.raft.verdict import Evidence, Verdict, decide
@@ -904,8 +904,9 @@ class Timelines:
         return tuple([each.run for each in (*self.vanished(core), *heard)])
 
     def on_repair_request(self, core: Raft, request: peer.RepairRequest) -> None:
-        self.sightings.on_repair_request(core, request)
         table = core.configuration
+        if names_address(table, request.member, request):
+            self.sightings.on_repair_request(core, request)
         has_data = request.old_store != NO_STORE or request.damage != Damage.EMPTY.value
         if has_data and len(table.members) == 1 and find_member(table, request) == NO_MEMBER:
             urls = parse_peer_urls(request.peer_urls[:1]) or ()

@@ -174,15 +174,18 @@ def ask_for_repair(leader: Node, peer_url: str, old_store: int, damage: str = "r
     return reply
 
 
-@pytest.mark.parametrize("returns", [True, False], ids=["the member", "a stranger"])
-def test_lost_member_returns_at_another_address_if_it_knows_its_old_directory(returns: bool) -> None:
+@pytest.mark.parametrize("who", ["the member", "a copy", "a stranger"])
+def test_lost_member_returns_at_another_address_only_if_the_plan_has_that(who: str) -> None:
     world, node = recovered()
-    reply = ask_for_repair(node, "http://new:2380", world.data_directory_of(MemberId(2)) if returns else 5)
+    node.actor.recovery._plan = {} if who == "a copy" else {MemberId(2): ("http://new:2380",)}
+    reply = ask_for_repair(node, "http://new:2380", 5 if who == "a stranger" else world.data_directory_of(MemberId(2)))
+    returns = who == "the member"
     assert (reply.verdict == "replaced") is returns
     assert awaited(node).get(MemberId(2)) == (None if returns else ("http://n2:2380",))
     assert [view.peer_urls for view in reply.members if view.name == "n2"] == [
         (f"http://{'new' if returns else 'n2'}:2380",)
     ]
+    assert who != "a copy" or not node.actor.repairs.causes(), "its request says nothing about the member"
 
 
 @pytest.mark.parametrize("others_run", [False, True])
