@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pty
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -225,7 +226,10 @@ def test_removed_member_can_be_recovered_if_the_survivor_is_lost_too(tmp_path: P
         cluster.kill_node("n1")
         with stopped_member(cluster.data / "n2"):  # the lock, as a node has it that waits
             assert "waits for a repair" in recover(cluster.data / "n2")[1]
-        cluster.launch("n2")
+        node = cluster.launch("n2")
+        wait_until(lambda: "raft_started" in node.log, 60, lambda: node.log)
+        [own] = re.findall(r"timeline keep (\w+)` serves this one", node.log)
+        subprocess.run([ACTD, "timeline", "keep", own, cluster.data / "n2", "--yes"], check=True)
         wait_until(lambda: recover(cluster.data / "n2", "--wait-s=1", "--yes")[0] == 0, 120)
         with cluster.client("n2", timeout_s=60) as client:
             assert client.get("k") is not None
