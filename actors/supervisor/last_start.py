@@ -9,24 +9,30 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from protocol.files import is_symlink, replace_file
+from protocol.files import is_mount, is_symlink, replace_file
 
 LAST_START_FILE: Final = "last_start"
+
+
+def _is_apart(log: Path) -> bool:
+    return is_symlink(log) or is_mount(log)
 
 
 def last_start(log: Path, store: int) -> str:
     """Return the token in a linked log; "" if it has none of the data directory `store`."""
     with suppress(OSError, ValueError):
         writer, token = (log / LAST_START_FILE).read_text().split()
-        return token if is_symlink(log) and int(writer, 16) == store else ""
+        return token if _is_apart(log) and int(writer, 16) == store else ""
     return ""
 
 
 def note_last_start(log: Path, store: int, token: str) -> None:
     """Write the token into a linked log, unless its disk refuses that. The identity must have it already."""
     with suppress(OSError):
-        if is_symlink(log):
+        if _is_apart(log):
             replace_file(log / LAST_START_FILE, f"{store:x} {token}".encode(), 0o600)
+        else:  # that of a copy would be wrong when the log is moved out again
+            (log / LAST_START_FILE).unlink(missing_ok=True)
 
 
 def has_run_apart(log: Path, store: int, tokens: list[str]) -> bool:

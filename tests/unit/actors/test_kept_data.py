@@ -319,6 +319,20 @@ def test_volume_of_a_clone_is_neither_started_nor_saved(
         whole_log(machine / "data")
 
 
+def test_log_that_has_run_in_its_directory_can_be_moved_out_again(tmp_path: Path) -> None:
+    inside, outside = tmp_path / "data" / "wal", tmp_path / "ssd" / "actd" / "wal"
+    for is_linked in (True, False, False, True):
+        if inside.is_symlink() and not is_linked:
+            inside.unlink()
+            outside.rename(inside)
+        elif inside.exists() and is_linked:
+            inside.rename(outside)
+            inside.symlink_to(outside)
+        with closing(opened(tmp_path)) as directory:
+            directory.open()
+            directory.next_incarnation()
+
+
 def test_log_whose_disk_refuses_the_note_of_a_start_stays_that_of_its_directory(tmp_path: Path) -> None:
     for is_refused in (False, True, True, True, False):
         refusing = mock.patch("actors.supervisor.last_start.replace_file", side_effect=OSError(28, "full"))
