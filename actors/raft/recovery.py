@@ -174,6 +174,7 @@ class Recovery:
             is_restart = message.number == peer.RESTART_NUMBER
             if is_restart or not message.number:  # of a confirmed plan
                 self._timelines.echo.on_planned(dict(message.peer_urls).get(core.member, ()))
+                self._plan = self._plan if len(message.peer_urls) > 1 else {}  # or an earlier plan would move members
             if len(message.peer_urls) > 1:
                 self._timelines.speak(core)
                 plan = {each: parse_peer_urls(urls[:ANNOUNCED_URLS_MAX]) or () for each, urls in message.peer_urls}

@@ -49,7 +49,7 @@ class Waiting(NamedTuple):
     unreached_since: Millis
     """Its first request, or the last one that showed that it gets answers."""
     is_in_place: bool
-    """It names its member's address or a planned one, or has got an answer there. Any copy has the member's ids."""
+    """It gets answers at its member's address, has just named that, or is at a planned one. A copy has all ids."""
 
 
 class Repairs:
@@ -93,12 +93,14 @@ class Repairs:
         verdict, reason = self._decide(
             core, committed, member, request, has_ticket=has_ticket, is_unreached=is_unreached
         )
-        is_in_place = has_ticket or names_address(committed, member, request) or self._is_planned(member, request)
+        is_deaf = is_unreached and committed.version >= V0_4  # before that a node can hold its ticket back
+        is_in_place = (names_address(committed, member, request) and not is_deaf) or self._is_planned(member, request)
+        is_in_place |= has_ticket
         if not is_in_place and is_unreached and member not in self._elsewhere:
             self._elsewhere.add(member)
             remedy = "stop it if it is a copy; if the member has moved there, run `actdctl member update`"
-            fields: dict[str, object] = {"member": f"{member:x}", "at": request.peer_urls[0][:200], "remedy": remedy}
-            self._actor.emit(Log("warning", "repair_asked_elsewhere", fields))
+            fields: dict[str, object] = {"member": f"{member:x}", "names": ",".join(request.peer_urls)[:200]}
+            self._actor.emit(Log("warning", "repair_asked_elsewhere", fields | {"remedy": remedy}))
         self._waiting[member] = Waiting(now, request.damage, reason if verdict == "wait" else "", since, is_in_place)
         views, awaited = committed.views(), committed.awaited().get(member)
         if awaited is not None and verdict == "wait":  # the node compares the name before it shows the ticket

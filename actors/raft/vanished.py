@@ -147,7 +147,7 @@ class Vanished:
         return tuple([
             each for each in self.known.seen
             if not (self._is_kept(each, keepers) if each.keeper else self._is_heard(core, each))
-            if core.now >= self._asking_until.get(each.peer_url, 0)
+            if each.keeper or core.now >= self._asking_until.get(each.peer_url, 0)
         ])  # fmt: skip
 
 
