@@ -907,8 +907,7 @@ class Timelines:
         table = core.configuration
         if names_address(table, request.member, request):
             self.sightings.on_repair_request(core, request)
-        has_data = request.old_store != NO_STORE or request.damage != Damage.EMPTY.value
-        if has_data and len(table.members) == 1 and find_member(table, request) == NO_MEMBER:
+        if request.has_data and len(table.members) == 1 and find_member(table, request) == NO_MEMBER:
             urls = parse_peer_urls(request.peer_urls[:1]) or ()
             self.on_unreported(core, request.member, urls, is_sure=False)
             # This directory can lie below a mount point. Then only the asker can tell of its writes later.

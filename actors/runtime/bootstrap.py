@@ -284,8 +284,8 @@ class Inquiry:
             self._strangers.add(header.cluster)
         elif isinstance(message, peer.TimelineReport) and message.called[1]:
             self._strangers.add(message.cluster)
-        if isinstance(message, peer.RepairRequest) and message.damage != Damage.EMPTY.value:
-            # It may have the only copy of the data, however damaged.
+        if isinstance(message, peer.RepairRequest) and (message.has_data or (self._is_alone and not self._backup)):
+            # It may have the only copy of the data, however damaged. Or it knows of members that this one cannot ask.
             where = ", ".join(message.peer_urls)[:URL_CHARS_MAX]
             raise Damaged(Damage.EMPTY, f"this node has no data, and the member at {where} has run before")
         if isinstance(message, peer.JoinRequest) or (isinstance(message, peer.RepairRequest) and self._backup):

@@ -256,7 +256,7 @@ class Repair:
                         self._add_contacts(url for view in message.members for url in view.peer_urls)
 
     def _on_other_request(self, request: peer.RepairRequest) -> None:
-        if self.gives_way_to_backup and request.damage == Damage.EMPTY.value:
+        if self.gives_way_to_backup and not request.has_data:
             asking = set(request.peer_urls)
             self.gives_way_to_backup = [urls for urls in self.gives_way_to_backup if asking.isdisjoint(urls)]
 

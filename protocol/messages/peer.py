@@ -377,6 +377,11 @@ class RepairRequest(Message):
     newest_version: Version = NEWEST
     old_store: StoreId = NO_STORE
 
+    @property
+    def has_data(self) -> bool:
+        """Whether it has a part of a member's data. One whose log's volume is missing is `empty` too."""
+        return self.damage != "empty" or self.old_store != NO_STORE
+
 
 RepairVerdict = Literal["wait", "keep", "replaced", "refused"]
 

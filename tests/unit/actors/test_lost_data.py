@@ -234,10 +234,17 @@ def test_node_without_data_gives_etcds_reason_also_if_a_call_comes_before_the_an
         Inquiry(THREE, N2).receive(pack_packet(header, [codec.encode(call)]))
 
 
-def test_node_without_data_does_not_found_a_cluster_beside_a_damaged_member() -> None:
-    request = peer.RepairRequest(peer_urls=("http://n1:2380",), member=N1, damage="log", store=StoreId(5), ticket=b"")
+@pytest.mark.parametrize(
+    ("damage", "old_store", "is_alone"), [("log", 0, False), ("empty", 7, False), ("empty", 0, True)]
+)
+def test_node_without_data_does_not_found_a_cluster_beside_a_damaged_member(
+    damage: str, old_store: int, *, is_alone: bool
+) -> None:
+    urls, founders = ("http://n1:2380",), THREE.initial_members
+    request = peer.RepairRequest(peer_urls=urls, member=N1, damage=damage, store=5, ticket=b"", old_store=old_store)
+    founding = InitialCluster(THREE.cluster, tuple(each for each in founders if each.member == N2 or not is_alone))
     with pytest.raises(Damaged, match="the member at http://n1:2380 has run before"):
-        Inquiry(THREE, N2).receive(pack_packet(ANONYMOUS_HEADER, [codec.encode(request)]))
+        Inquiry(founding, N2).receive(pack_packet(ANONYMOUS_HEADER, [codec.encode(request)]))
 
 
 @pytest.mark.parametrize("election_timeout_ms", [1000, 10_000])
