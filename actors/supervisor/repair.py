@@ -256,6 +256,7 @@ class Repair:
                         self._add_contacts(url for view in message.members for url in view.peer_urls)
 
     def _on_other_request(self, request: peer.RepairRequest) -> None:
+        self.has_met_members |= self.damaged.damage is Damage.EMPTY  # they call it when they serve again
         if self.gives_way_to_backup and not request.has_data:
             asking = set(request.peer_urls)
             self.gives_way_to_backup = [urls for urls in self.gives_way_to_backup if asking.isdisjoint(urls)]
