@@ -226,7 +226,10 @@ class History:
         self.end = _point_of(moments[-1]) if moments else NOWHERE
         """The latest point of a valid file, restorable or not."""
         self._known_end = NOWHERE
-        unread_moments = self._unread_moments(moments)
+        uploads = [file for file in moments if isinstance(file, LogFile) and not file.level]  # a merge adds no entry
+        self._uploaded_ms = max([self.stored_ms[file.name] for file in uploads], default=0)
+        unread_moments = [f for f in self.files if isinstance(f, LogFile | Copy) and f.name in self.damaged]
+        unread_moments = list(filter(self._can_be_last, unread_moments)) if len(files) > 1 else []
         self.named_end = max([self.end, *map(_point_of, unread_moments)])
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
         self.unread_end = max(unread_moments, key=_point_of).name if self.named_end != self.end else ""
@@ -309,13 +312,9 @@ class History:
         self.decisive += [log.name for pair in pairs for log in pair]
         return pairs
 
-    def _unread_moments(self, valid: list[LogFile | Copy]) -> list[LogFile | Copy]:
-        """Return the files after the end that may not be read, unless one is all there is, or uploads have gone on."""
-        uploads = [file for file in valid if isinstance(file, LogFile) and not file.level]  # a merge adds no entry
-        since_ms = max([self.stored_ms[file.name] for file in uploads], default=0)
-        unread = [f for f in self.files if isinstance(f, LogFile | Copy) and self.damaged.get(f.name) == UNREADABLE]
-        later = [file for file in unread if _point_of(file) > self.end and self._damaged_ms[file.name] >= since_ms]
-        return later if len(self.listed) > 1 else []
+    def _can_be_last(self, damaged: LogFile | Copy) -> bool:
+        """Whether a file claims entries after the end, also after a gap, and no upload has followed it."""
+        return _point_of(damaged) > self.end and self._damaged_ms[damaged.name] >= self._uploaded_ms
 
     def _find_encryption(self) -> bool:
         if (self.about and self.about.is_encrypted) or any(each.recipients for each in self.manifests.values()):
@@ -694,11 +693,12 @@ class History:
         if not isinstance(file, LogFile | Copy) or not file.size:  # a cut upload still has its size in its name
             return False
         written_ms, is_end = self._damaged_ms.get(file.name), index == self.end.index
+        if is_end and written_ms is not None and self._can_be_last(file):
+            return True
         later = [log for log in self.logs if written_ms is not None and self.stored_ms[log.name] > written_ms]
-        if isinstance(file, Copy):  # it can be all that follows a gap
-            return is_end and file.point > self.end and file.point.revision > self.end.revision and not later
-        is_refuted = is_end and any(log.last.index >= file.first for log in later)
-        return file.first <= index + 1 <= file.last.index and not is_refuted
+        if isinstance(file, Copy) or (is_end and any(log.last.index >= file.first for log in later)):
+            return False
+        return file.first <= index + 1 <= file.last.index
 
 
 def _abouts(files: list[File]) -> list[Note]:

@@ -494,7 +494,8 @@ def test_a_name_raises_the_revision_of_a_restore_only_as_far_as_later_names_can_
     world.seconds(3)
     world.bucket.put(added := f"{GENERATION.folder}/log/9000-9000-t1-r{named}-{world.unix_ms}-1-00000000.zst", b"x")
     with mock.patch("commands.backup.open_archive", return_value=denying(world, [added])):
-        assert Source("", END, None, None).highest_revision == (named if counts else world.point.revision)
+        source = Source("", f"entry:{world.point.index}", None, None)
+        assert source.highest_revision == (named if counts else world.point.revision)
 
 
 def test_a_member_that_waits_for_a_later_generation_does_not_serve_when_the_bucket_fails() -> None:
