@@ -255,6 +255,8 @@ class History:
         suspected = set(self.about.damaged if self.about else ())
         self.decisive += [file.name for file in sound if file.name in suspected]
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
+        if not (moments or self.about):  # for `is_lost`; twice as many after each round of invalid ones
+            self.decisive += [file.name for file in self.pieces.values()][: 2 + len(self.damaged)]
         read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
@@ -351,10 +353,11 @@ class History:
 
     @property
     def is_lost(self) -> bool:
-        """Whether it has had data, and has no valid file of that. A single invalid file shows nothing."""
+        """Whether it can have had data, and has no valid file of that. A single file shows nothing."""
         has_note = any(note.size for note in _abouts(self.listed))
         has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.listed)
         has_had_files = has_note and (has_moment or bool(self.about and self.about.copied))
+        has_had_files |= self.about is None and len(self.files) > 1  # only `about` tells that it has had none
         return self.end == NOWHERE and ((has_had_files and not self.is_attempt) or bool(self.notes("late")))
 
     @property
@@ -600,6 +603,8 @@ class History:
         """Raise `ArchiveError` if a member may have written later moments to another place."""
         if self.unread_about:
             raise self.refusal(self.end, f"{self.unread_about}, so it is unknown who else has written")
+        if self.has_lost_notes:
+            raise self.refusal(self.end, f"the notes in {self.generation.folder}/about are gone, as later files can be")
         if any(note.number > self.end.index for note in self.notes("late")):
             raise self.refusal(self.end, "a member has had later entries, which its leader may have written elsewhere")
         has_log = any(log.last.index > copy.point.index for log in self.logs[-1:] for copy in self.copies[-1:])

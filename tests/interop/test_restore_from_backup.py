@@ -85,6 +85,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Backup:
         store.unix_ms = None
         store.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
         store.unix_ms = START_MS
+        store.describe(BILLION, is_encrypted=True)
         store.seconds(2)
         store.copy()
         store.grant(7, 3600)
@@ -295,6 +296,7 @@ def test_a_million_entries_in_merged_files_are_restored(tmp_path: Path, monkeypa
         store.unix_ms = None
         store.apply(EntryKind.CONFIGURATION, Configuration((1,)).encode())
         store.unix_ms = START_MS
+        store.describe(BILLION)
         store.copy()
         for second in range(1, 4001):
             store.unix_ms += 1000

@@ -19,7 +19,7 @@ import pytest
 from backup import plans
 from backup.archive import Archive, FileDamaged
 from backup.bucket import BucketFailed, BucketFull, check_url, open_bucket
-from backup.catalog import ArchiveError, History, Target
+from backup.catalog import About, ArchiveError, History, Target
 from backup.names import Generation, Point, sealed
 from backup.reading import check_clock
 from backup.replay import Replay, begin_new_cluster, finish, store_hash_slices
@@ -30,7 +30,7 @@ from protocol.entries import EntryKind, GrantedLease, MemberHash, encode_member_
 from protocol.errors import ConfigError, NodeError
 from protocol.protobuf.rpc_pb2 import AuthUserAddRequest, PutRequest
 from protocol.timeline import Origin
-from protocol.versions import NEWEST, Version
+from protocol.versions import NEWEST, V0_4, Version
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
 from storage.etcd.requests import as_node
@@ -51,6 +51,8 @@ class World(Recorder):
     def __init__(self, *recipients: str, version: Version = NEWEST) -> None:
         self.bucket, disk = MemoryBucket(lambda: self.unix_ms or 0), SimDisk(random.Random(1))
         super().__init__(Archive(self.bucket, recipients), disk, partial(SimEngine, disk), version)
+        if version >= V0_4:  # without it, the end is refused
+            self.archive.write_about(History(self.generation, []), About(keep_ms=0, is_encrypted=any(recipients)))
         self.seconds(1)
         self.copy()
 
@@ -499,6 +501,7 @@ def test_copies_share_the_tables_of_one_member_but_not_equal_names_of_another(tm
         (tmp_path / member).mkdir()
         recorder = Recorder(archive, PosixDisk(tmp_path / member), partial(open_engine, member))
         with closing(recorder.store.engine):
+            recorder.describe(HOUR_MS)
             recorder.seconds(5 if member == "b" else 0, 0)
             recorder.put(b"first", member.encode())
             recorder.copy()

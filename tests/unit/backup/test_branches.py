@@ -424,7 +424,7 @@ def test_invalid_files_make_no_generation_an_encrypted_one_and_cost_few_rounds()
     listing = mock.patch.object(world.bucket, "list", wraps=world.bucket.list)
     with mock.patch("backup.archive.Catalog", wraps=Catalog) as rounds, listing as listings:
         assert not world.archive.catalog().histories[other].is_encrypted
-    assert (rounds.call_count, listings.call_count) == (11, 1)
+    assert (rounds.call_count, listings.call_count) == (10, 1)
 
 
 @pytest.mark.parametrize("index", [1, 900], ids=["contradicting", "beyond the end"])

@@ -1,9 +1,16 @@
 """The end of a backup is refused as long as anything is left that shows later writes."""
 
+from contextlib import suppress
+from itertools import combinations, product
+from unittest.mock import patch
+
 import pytest
 from test_archive import HOUR_MS, World
 
+from backup.archive import Archive
 from backup.catalog import ArchiveError
+from commands.backup import END, Source
+from protocol.timeline import Origin
 
 
 def spoil(world: World, name: str, how: str) -> None:
@@ -46,3 +53,50 @@ def test_end_is_refused_if_a_damaged_file_follows_a_missing_one(how: str, last: 
     spoil(world, name, how)
     with pytest.raises(ArchiveError, match=f"{name}.*--to entry:{missing.first - 1}"):
         world.restore()
+
+
+FOLDERS = ("about", "clock", "copies", "log", "pieces", "seen")
+
+
+def source_of(world: World, *identities: object, to: str = END) -> Source:
+    with patch("commands.backup.open_archive", return_value=Archive(world.bucket, identities=identities)):
+        return Source("s3://scripted", to, None, None, may_be_drill=True)
+
+
+@pytest.mark.parametrize("way", ["founding", "move", "restore"])
+@pytest.mark.parametrize("how", ["gone", "refused"])
+def test_end_is_exact_or_refused_whichever_folders_of_the_last_generation_are_lost(way: str, how: str) -> None:
+    """Only a generation of which at most one file is left can pass for none."""
+    world = World()
+    world.describe(HOUR_MS)
+    if way != "founding":
+        world.move(HOUR_MS) if way == "move" else world.branch(Origin.RESTORE, HOUR_MS)
+    for number in (0, 1):
+        world.archive.write_note(world.generation, "seen", number)
+    world.measure(0)
+    world.seconds(2)
+    world.describe(HOUR_MS, copied=world.history().copies[-1].point.index, reached=world.point.index)
+    files, folder = dict(world.bucket), world.generation.folder
+    for lost in (each for count in range(len(FOLDERS)) for each in combinations(FOLDERS, count)):
+        vars(world.bucket).pop("get", None)
+        world.bucket.update(files)
+        for name, kind in product(files, lost):
+            if name.startswith(f"{folder}/{kind}/"):
+                spoil(world, name, how if kind == "about" else "gone")
+        with suppress(ArchiveError):
+            found = source_of(world)._history.end
+            assert found == world.point or sum(name.startswith(folder) for name in world.bucket) < 2, lost
+            continue
+        assert lost or way == "move", "a whole backup is restored, except that a move can be a drill"
+
+
+@pytest.mark.parametrize("left", ["a note", "pieces that are junk"])
+def test_generation_that_has_never_had_data_stops_no_restore(left: str) -> None:
+    """A leader can be killed after its first note."""
+    world = World()
+    world.describe(HOUR_MS)
+    later = world.generation._replace(began_ms=world.now_ms + 1)
+    world.archive.write_note(later, "seen", 1)
+    for number in range(5 * (left != "a note")):
+        world.bucket.put(f"{later.folder}/pieces/1-{number}-4-00000000.zst", b"junk")
+    assert source_of(world)._history.end == world.point

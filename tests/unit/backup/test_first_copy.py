@@ -30,6 +30,7 @@ def test_successor_starts_on_a_volume_that_takes_only_the_log(tmp_path: Path, mo
     archive = Archive(open_bucket(url))
     recorder = Recorder(archive, PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig()))
     with closing(recorder.store.engine):
+        recorder.describe(1000)
         recorder.seconds(1)
         recorder.copy()
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**10, free=4 * 10**8))

@@ -155,7 +155,6 @@ def test_log_file_that_hangs_stops_only_the_restores_that_need_it() -> None:
 
 def test_note_that_has_hung_delays_few_listings_and_counts_again_when_it_comes() -> None:
     world = World()
-    world.describe(HOUR_MS)
     archive = Archive(world.bucket)
     with hanging(world, *(name for name in world.bucket if "/about/" in name)) as asked:
         assert all(archive.catalog().histories[world.generation].unread_about for _ in range(20))

@@ -33,6 +33,7 @@ def plan(directory: Path, ahead_s: int | None, to_s: int, *, back_s: int = 0, ve
         open_archive(url, ()), PosixDisk(directory), partial(RocksEngine, directory, config=StorageConfig()), version
     )
     with closing(source.store.engine):
+        source.describe(1000)
         source.seconds(1, 0)
         source.copy()
         logs = source.seconds(4, 60_000)
