@@ -127,15 +127,26 @@ class Source:
         return logs[: 1 + sum(self._target.distance_from(log.last) > 0 for log in logs)]
 
     def check_keys(self) -> None:
-        """Decrypt a file of the copy, and the last of the log. Raise `ArchiveError` if the keys do not fit."""
+        """Decrypt a file of the copy, and the last of the log. Raise `ArchiveError` if the keys do not fit.
+
+        After a damaged file it plans anew, as the restore would, so it never returns without having tried the keys.
+        """
+        while True:
+            with suppress(FileDamaged):
+                return self._try_keys()
+            earlier, generation = self._history, self._history.generation
+            history = self._archive.catalog(generation.cluster).histories.get(generation) or History(generation, [])
+            history.remember(earlier)
+            self._history, self._copy = history, history.base(self._target)
+
+    def _try_keys(self) -> None:
         archive, history = self._archive, self._history
         pieces = sorted((history.pieces[name] for name in history.pieces_of(self._copy)), key=lambda each: each.size)
-        with suppress(FileDamaged):  # the restore may find another way
-            files = [(piece.name, archive.get(piece.name)) for piece in pieces[:1]]
-            parts = [each for log in self._logs_from(self._copy)[-1:] for each in archive.parts(log)]
-            files += [(part.name, data) for part, data in parts if part.last.index > self._copy.point.index][:1]
-            for name, data in files:
-                next(archive.decode(name, data, FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
+        for name in [piece.name for piece in pieces[:1]]:
+            next(archive.decode(name, archive.get(name), FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
+        for log in self._logs_from(self._copy)[-1:]:
+            for part, data in [each for each in archive.parts(log) if each[0].last.index > self._copy.point.index][:1]:
+                archive.entries(log, part, data)
 
     def _bytes_from(self, *copies: Copy) -> int:
         """Return the stored size of copies, and of the log from the first to the target."""
