@@ -472,15 +472,17 @@ class History:
             return
         index = later[0].branch.index if later else child.points[0].index if child.points else 0
         branch_ms = max((point for point in self.points if point.index <= index), default=NOWHERE).unix_ms
-        began_ms, told = child.generation.began_ms, {}
+        began_ms = child.generation.began_ms
         for first in later[:1]:
             branch_ms = (first.branch_ms if first.origin == Origin.RESTORE else 0) or branch_ms
             began_ms = min(first.unix_ms or branch_ms, began_ms)
         error_ms = branch_ms - began_ms
         is_contradicted = error_ms > STEP_MS_MAX
-        if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
-            continues = not later or child.continues(self)
-            told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
+        continues = not later or child.continues(self)
+        told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
+        if any(each.first != each.branch.index for each in later):  # a file's cluster counts anew, from no time
+            self._take_back((self.end.doubts + 1, unix_ms) for unix_ms in told.values() if unix_ms)
+            told = {}
         if is_contradicted:
             since_ms = began_ms
             if error_ms > JUMP_MS and all(unix_ms >= began_ms for unix_ms in told.values()):
@@ -766,8 +768,9 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self.has_newer = has_newer
-        # Each passes on what it has learnt. Terms tell the order, because a wrong clock can have given the names.
-        for history in sorted(self.with_data(), key=lambda each: min(each.points, default=each.end).term)[::-1]:
+        # Each passes on what it has learnt. A wrong clock can have given the names, and a file restarts the terms.
+        depth = {each: len(each.about.lineage) if each.about else 0 for each in self.with_data()}
+        for history in sorted(depth, key=lambda each: (depth[each], min(each.points, default=each.end).term))[::-1]:
             for earlier in self.earlier(history):
                 earlier.learn_times(history)
 

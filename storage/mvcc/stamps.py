@@ -257,13 +257,14 @@ class StampWriter:
     def _go_on(self, unix_ms: int) -> None:
         """Take a sure time, and note the steps at which a clock can have become wrong."""
         first, step_ms, has_doubted = self._written + 1, unix_ms - self.unix_ms, self.doubts % 2 == 1
+        day_before_ms = max(unix_ms - ZONES_MS, 1)
         if has_doubted:
             doubt = self._open_doubt()
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
         floor_ms = _floor_ms(self._unwritten.engine) & ~_GAP if has_doubted else 0
         # The first time can be wrong by any amount. But as a leap it would let every earlier time pass for right.
-        before_ms = self.unix_ms or floor_ms or max(unix_ms - ZONES_MS, 1)
+        before_ms = self.unix_ms or floor_ms or day_before_ms
         step = Leap(first, before_ms, unix_ms)
         is_first_of_term = step_ms > 0 and self._unwritten.engine.get(TERM_START_KEY) is not None
         if is_first_of_term and self.unix_ms:
@@ -271,7 +272,9 @@ class StampWriter:
         if not self.unix_ms or (step_ms > JUMP_MS and has_doubted) or is_first_of_term:
             self._unwritten.changes[TERM_START_KEY] = None
             recent = [each for each in self._steps(JUMP_KEY) if self.unix_ms - each.to_ms < ZONES_MS]
-            self._write_steps(JUMP_KEY, [*recent, step])
+            # A snapshot file lacks the starts before it, any of which can explain a later jump.
+            start = step if self.unix_ms else step._replace(from_ms=min(before_ms, day_before_ms))
+            self._write_steps(JUMP_KEY, [*recent, start])
         if step.to_ms - step.from_ms > ZONES_MS:
             self._write_steps(LEAP_KEY, [*self._steps(LEAP_KEY), step])
             if floor_ms > before_ms:

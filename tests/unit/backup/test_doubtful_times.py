@@ -2,6 +2,7 @@
 
 import random
 import re
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from unittest import mock
@@ -15,9 +16,10 @@ from backup.gaps import gaps_of
 from backup.names import Point
 from backup.replay import begin_new_cluster
 from protocol.commands import EMPTY_BATCH
-from protocol.entries import LOG_START, EntryKind, with_time
+from protocol.entries import LOG_START, EntryKind, LogPosition, with_time
 from protocol.errors import ClientError
 from protocol.timeline import Origin
+from protocol.types import Index, Term
 from protocol.versions import NEWEST, V0_3, Version
 from raft.configuration import Configuration
 from storage.bbolt import BoltFile
@@ -455,9 +457,8 @@ def test_a_child_that_begins_before_its_branch_point_doubts_the_times_that_can_b
     story.write(3, error_ms)
     history = world.history()
     branch = mock.Mock(branch=mock.Mock(index=history.end.index), unix_ms=story.true_ms, branch_ms=history.end.unix_ms)
-    history.learn_times(
-        mock.Mock(generation=parent._replace(began_ms=story.true_ms), timelines_after=lambda _: [branch])
-    )
+    generation = parent._replace(began_ms=story.true_ms)
+    history.learn_times(mock.Mock(generation=generation, timelines_after=lambda _: [branch], _first_ms={}))
     with pytest.raises(ArchiveError):
         history.base(Target(unix_ms=story.made_ms[4] + 500))
 
@@ -493,6 +494,39 @@ def test_a_store_from_a_snapshot_doubts_the_times_before_its_last_one() -> None:
     with pytest.raises(ClientError):
         revisions_at(engine, world.store.state(), story.made_ms[2])
     assert revisions_at(engine, world.store.state(), story.true_ms) == (8, 8)
+
+
+@pytest.mark.parametrize("error_ms", [0, 60_000, 5 * HOUR_MS])
+@pytest.mark.parametrize("idle_ms", [0, 6 * HOUR_MS])
+@pytest.mark.parametrize("has_grandparent", [False, True])
+def test_a_doubt_reaches_the_parent_of_a_snapshot_file(error_ms: int, idle_ms: int, *, has_grandparent: bool) -> None:
+    """The clock is wrong from the founding until some time after the restore."""
+    story = Story()
+    world, first = story.world, story.world.generation
+    world.store.write_between_entries({LINEAGE_KEY: b"\x90"})
+    world.describe(HOUR_MS)
+    story.write(3, error_ms)
+    for _ in range(3):  # the terms of a file's cluster begin anew
+        world.start()
+    story.write(2, error_ms)
+    if has_grandparent:
+        world.branch(Origin.FORCE, HOUR_MS)
+    file = BoltFile(b"".join(etcd_file(world.store.engine).pieces()))
+    engine, applied = SimEngine(world.disk, "from a file"), world.store.applied
+    StoreBuilder(engine, Term(1), applied).build(file)
+    world.store, world.term, story.highest_ms = MvccStore(engine, CLUSTER, MEMBER), Term(1), 0
+    world.branch(Origin.RESTORE, HOUR_MS)
+    end = world.archive.catalog().with_data()[-2].end
+    own = world.lineage[-1]._replace(branch=LogPosition(end.term, end.index), first=Index(1), highest_ms=0)
+    world.lineage = (*world.lineage[:-1], own)
+    world.describe(HOUR_MS)
+    story.write(2, error_ms)
+    story.true_ms += idle_ms
+    story.write(1, error_ms)
+    story.write(2)
+    with pytest.raises(ArchiveError, match="no sure time") if error_ms else nullcontext():
+        found = world.replay().restore("restored", first, Target(unix_ms=story.made_ms[3] + error_ms + 500))
+        assert found.revision == 3
 
 
 def test_a_snapshot_has_the_highest_time_although_it_was_taken_back() -> None:
