@@ -303,7 +303,9 @@ class BackupActor:
             self._beats.start(self._generation, self._has_its_place, lambda: self._is_held)
         self._tasks.add("upkeep", self._upkeep(), self._now)
         self._tasks.add("watch", self._keep_watch(), self._now)
-        self._clock.start(self._history(catalog), self._end, lambda: self._is_held)
+        history, line = self._history(catalog), [catalog.of_timeline(each.id) for each in self._about.lineage]
+        earlier = [each for found in line for each in found if each is not history]
+        self._clock.start(history, earlier, self._end, lambda: self._is_held)
         self._quiet_since = self._listed_at = self._now
         entries: list[Entry] = []
         last, has_writes, write_at = self._end, False, self._now

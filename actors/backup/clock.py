@@ -65,6 +65,8 @@ class Clock:
         self._confirmed, self._confirms_until = (0, 0), 0
         self._measured: list[Measurement] = []
         """All that are noted in the generation."""
+        self._ahead_ms: list[int] = []
+        """The results that this bucket has given since the clock was last right, also in earlier generations."""
         self._unnoted: list[Measurement] = []
         """Writes before the first measurement, and of leaders that have not measured. A merge hides their terms."""
         self._inherited: tuple[int, Point] | None = None
@@ -118,14 +120,24 @@ class Clock:
         needed = [each for each in self._measured[:-1] if kept <= each.at.index <= self._last.index]
         self._missing = [each for each in (*needed, *self._measured[-1:]) if each not in listed]
 
-    def start(self, history: History, since: Point, is_held: Callable[[], bool]) -> None:
-        """Measure for the entries after `since`: at once, and then at the interval if clients have written."""
+    def start(self, history: History, earlier: list[History], since: Point, is_held: Callable[[], bool]) -> None:
+        """Measure for the entries after `since`: at once, and then at the interval if clients have written.
+
+        `earlier` are the generations that lead to `history`, oldest first.
+        """
+        for each in (*earlier, history):
+            for measured in sorted(measurements(each), key=lambda noted: noted.at):
+                self._add_result(measured.ahead_ms)
         self._generation, self._since, self._unnoted = history.generation, since, unmeasured(history)
         if since.revision > 1 and all(each.ahead_ms is None for each in measurements(history)):
             self._unnoted = [Measurement(NOWHERE, since, None)]
         self._learn(*measurements(history))
         self._tasks.add("record", self._keep_recording(), self._tasks.now)
         self._tasks.add("clock", self._keep_measuring(is_held), self._tasks.now)
+
+    def _add_result(self, ahead_ms: int | None) -> None:
+        if ahead_ms is not None:
+            self._ahead_ms = [*self._ahead_ms, ahead_ms] if abs(ahead_ms) > STEP_MS_MAX else []
 
     def _learn(self, *measured: Measurement) -> None:
         self._measured += measured
@@ -255,11 +267,12 @@ class Clock:
     def _note(self, measured: Measurement) -> Task[None]:
         """A bucket that has seen the clock ahead has one of its own, unlike a folder on this machine."""
         if measured.ahead_ms is not None:
-            seen = sorted((each.at, each.ahead_ms) for each in self._measured if each.ahead_ms is not None)
-            if seen and self._offset_ms is not None and abs(measured.ahead_ms) <= STEP_MS_MAX < seen[-1][1]:
-                self._confirmed = self._tasks.now + self._offset_ms, seen[-1][1]
+            was_ahead_ms = max(self._ahead_ms, default=0)
+            if self._offset_ms is not None and abs(measured.ahead_ms) <= STEP_MS_MAX < was_ahead_ms:
+                self._confirmed = self._tasks.now + self._offset_ms, was_ahead_ms
                 self._confirms_until = self._tasks.now + CONFIRMING_MS
             self._noted_ms = measured.ahead_ms
+        self._add_result(measured.ahead_ms)
         self._learn(measured)
         yield from self._write(measured)
 

@@ -260,6 +260,8 @@ class StampWriter:
         day_before_ms = max(unix_ms - ZONES_MS, 1)
         if has_doubted:
             doubt = self._open_doubt()
+            if doubt.after_ms > unix_ms:  # the bucket has shown that the last time of a snapshot was ahead
+                doubt = doubt._replace(after_ms=day_before_ms)
             first = doubt.first
             self._end_doubt(doubt, unix_ms)
         floor_ms = _floor_ms(self._unwritten.engine) & ~_GAP if has_doubted else 0

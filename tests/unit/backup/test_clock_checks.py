@@ -28,6 +28,7 @@ from backup.reading import check_clock
 from commands.backup import _keep_doubts
 from config.backup import BackupConfig
 from config.cluster import RaftConfig
+from protocol import timeline
 from protocol.clocks import CLOCK_ERRORS_MAX, ClockCheck, ClockError, pack_errors, unpack_errors
 from protocol.commands import EMPTY_BATCH, CommandKind, Origin, encode_batch
 from protocol.documents.history import Time
@@ -38,8 +39,12 @@ from protocol.message import Message
 from protocol.messages.lifecycle import StopActor
 from protocol.messages.raft_backup import LogRead, ReadLog, RecordClocks
 from raft.configuration import Configuration
+from storage.bbolt import BoltFile
 from storage.etcd.requests import as_node
 from storage.mvcc.reads import _revision_at
+from storage.mvcc.records import LINEAGE_KEY
+from storage.mvcc.store import MvccStore
+from storage.snapshot_file import StoreBuilder, etcd_file
 from testing.simulator.storage.faulty_bucket import FaultyBucket
 from testing.simulator.storage.memory_engine import SimEngine
 from testing.simulator.storage.recorder import GENERATION
@@ -131,7 +136,8 @@ class Node:
                 end=world.point if entries or message.after == NOWHERE else None,
                 applied=world.point.index,
                 commit=world.point.index,
-                generation=GENERATION.began_ms,
+                generation=world.generation.began_ms,
+                lineage=world.lineage,
                 voters=(MEMBER,),
                 unix_ms=world.unix_ms,
                 is_sure=not world.is_doubtful,
@@ -363,6 +369,61 @@ def test_times_are_right_soon_after_the_clock_is(error_ms: int, way: str, *, wri
     assert not node.world.point.is_doubtful
     late = node.run(15)
     assert node.exact(early[::4] + late)[-2:] == late[:2]
+
+
+@pytest.mark.parametrize("errors_ms", [(5 * HOUR_MS, HOUR_MS), (5 * HOUR_MS, -HOUR_MS), (YEAR_MS, HOUR_MS, 60_000)])
+def test_times_are_right_soon_after_a_clock_that_was_corrected_in_steps(errors_ms: tuple[int, ...]) -> None:
+    node, early = Node(), []
+    for error_ms in (0, *errors_ms, 0):
+        node.boot(error_ms)
+        early += node.run(15)
+    late = node.run(15)
+    assert node.exact(early[::2] + late)[-2:] == late[:2]
+
+
+@pytest.mark.parametrize("error_ms", [5 * HOUR_MS, YEAR_MS])
+@pytest.mark.parametrize("way", ["move", "restore", "move restore", "restore into another bucket"])
+def test_times_are_right_soon_in_a_new_generation_if_its_own_bucket_has_seen_the_error(way: str, error_ms: int) -> None:
+    node = Node()
+    world = node.world
+    for error in (0, error_ms):
+        node.boot(error)
+        node.run(10)
+    for step in way.split()[:2]:
+        if step == "move":
+            world.move(HOUR_MS)
+        elif step == "restore":
+            world.branch(timeline.Origin.RESTORE, HOUR_MS)
+    for name in [name for name in world.bucket if "bucket" in way and name.startswith(GENERATION.folder)]:
+        world.bucket.delete(name)
+    node.boot(0)
+    node.run(10)
+    late = node.run(10)
+    if "bucket" in way:  # a folder on its own machine agrees with any clock
+        assert error_ms == YEAR_MS or world.point.is_doubtful
+    else:
+        assert [node.in_history(each) for each in late] == late
+
+
+@pytest.mark.parametrize("error_ms", [5 * HOUR_MS, YEAR_MS])
+def test_times_are_right_soon_after_a_snapshot_file_whose_time_was_ahead(error_ms: int) -> None:
+    node = Node()
+    world = node.world
+    world.store.write_between_entries({LINEAGE_KEY: b"\x90"})
+    node.boot(error_ms)
+    node.run(10)
+    engine = SimEngine(world.disk, "from a file")
+    file = BoltFile(b"".join(etcd_file(world.store.engine).pieces()))
+    StoreBuilder(engine, world.term, world.store.applied).build(file)
+    world.store = MvccStore(engine, GENERATION.cluster, MEMBER)
+    world.branch(timeline.Origin.RESTORE, HOUR_MS)
+    node.is_away = True
+    node.boot(0)
+    doubtful = node.run(40)
+    node.is_away = False
+    node.run(10, writes=False)
+    late = node.run(10)
+    assert [node.in_history(each) for each in doubtful[:-1] + late] == [None] * len(doubtful[:-1]) + late
 
 
 def test_times_are_right_soon_in_a_cluster_that_was_founded_with_a_wrong_clock() -> None:

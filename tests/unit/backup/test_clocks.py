@@ -198,9 +198,9 @@ def test_leader_vouches_only_for_the_writes_just_before_it(way: str, later_s: in
     world.put(b"key")
     clock, began_ms = Clock(Tasks(), world.archive, world.term + 1, 1000, 60_000), world.point.unix_ms + 1000 * later_s
     if way in ("generation", "no note"):
-        clock.start(History(GENERATION, []) if way == "generation" else unnoted, world.point, bool)
+        clock.start(History(GENERATION, []) if way == "generation" else unnoted, [], world.point, bool)
     else:
-        clock.start(history, since, bool)
+        clock.start(history, [], since, bool)
         read = Mock(unix_ms=None, is_cut=way == "cut", clock_errors=b"")
         clock.on_read(read, world.entries[-1:] * (way == "log"), world.point, 0)
     for step in clock._note_unmeasured(began_ms, 0):
