@@ -4,6 +4,12 @@ from backup.catalog import STARTS_MAX, About, Catalog, History
 from backup.names import LogFile, Piece
 
 
+def cut_generations(catalog: Catalog, about: About, now_ms: int) -> list[int]:
+    """Return the earlier generations that lack the end which `about` names, although that is still to be kept."""
+    reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
+    return [began_ms for began_ms, index, until in about.ends if reach.get(began_ms, 0) < index and now_ms < until]
+
+
 def find_losses(
     catalog: Catalog, history: History, own: About, noted: About, written: int, now_ms: int, *, is_time_sure: bool
 ) -> tuple[bool, About]:
@@ -39,10 +45,9 @@ def find_losses(
         for each in earlier
         for span in each.spans[-1:]
     )[-STARTS_MAX:]
-    reach = {each.generation.began_ms: span.last.index for each in catalog.with_data() for span in each.spans}
     # At its beginning, only the note of its parent knows of the generations before that.
-    promised = (noted if noted.ends or noted.starts else next(reversed(earlier.values()), noted)).ends
-    is_cut = any(reach.get(began_ms, 0) < index and now_ms < until for began_ms, index, until in promised)
+    promised = noted if noted.ends or noted.starts else next(reversed(earlier.values()), noted)
+    is_cut = bool(cut_generations(catalog, promised, now_ms))
     # Before it was first seen, one with a shorter `keep` can have thinned itself out.
     thinned = {each.generation.began_ms for each, its in earlier.items() if not has_lost(each, its, its.keep_ms)}
     excused = {*noted.reported, *(thinned - {began_ms for began_ms, _, _ in noted.ends})}

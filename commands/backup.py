@@ -25,6 +25,7 @@ from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.clocks import clock_error_text, errors_of, measurements, unmeasured, without_note
 from backup.gaps import Gap, gap_before, gaps_of, may_be_unsure
+from backup.losses import cut_generations
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
 from backup.reading import check_clock, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
@@ -256,6 +257,8 @@ class Source:
             typer.echo(f"warning: {name}: {reason}; nothing needs it, so you can delete it", err=True)
         if history.has_lost_files():
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
+        if every_copy and history.about and (cut := cut_generations(catalog, history.about, history.end.unix_ms)):
+            raise ArchiveError(f"files of generation {cut[0]} are gone; `actd backup list` shows what is left")
         self._archive.check_written(self._history, written)
         for after, before, cause in _gaps(catalog, history):
             if before and cause == "files":

@@ -1,7 +1,9 @@
 """The end of a backup is refused as long as anything is left that shows later writes."""
 
-from contextlib import suppress
+from contextlib import closing, nullcontext, suppress
+from functools import partial
 from itertools import combinations, product
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -9,8 +11,13 @@ from test_archive import HOUR_MS, World
 
 from backup.archive import Archive
 from backup.catalog import ArchiveError
+from backup.reading import open_archive
 from commands.backup import END, Source
+from config.cluster import StorageConfig
 from protocol.timeline import Origin
+from storage.engine.disk import PosixDisk
+from storage.engine.rocksdb import RocksEngine
+from testing.simulator.storage.recorder import Recorder
 
 
 def spoil(world: World, name: str, how: str) -> None:
@@ -100,3 +107,17 @@ def test_generation_that_has_never_had_data_stops_no_restore(left: str) -> None:
     for number in range(5 * (left != "a note")):
         world.bucket.put(f"{later.folder}/pieces/1-{number}-4-00000000.zst", b"junk")
     assert source_of(world)._history.end == world.point
+
+
+@pytest.mark.parametrize("is_aged", [False, True])
+def test_verification_of_all_misses_an_earlier_generation_within_its_keep(tmp_path: Path, *, is_aged: bool) -> None:
+    url = (tmp_path / "bucket").as_uri()
+    store = Recorder(open_archive(url, ()), PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig()))
+    with closing(store.store.engine):
+        store.describe(HOUR_MS, ends=((1, 5, store.now_ms + HOUR_MS),))
+        store.copy()
+        store.seconds(1, HOUR_MS if is_aged else 1000)
+    source = Source(url, END, None, None)
+    source.verify(tmp_path, every_copy=False)
+    with nullcontext() if is_aged else pytest.raises(ArchiveError, match="generation 1 "):
+        source.verify(tmp_path, every_copy=True)
