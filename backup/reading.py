@@ -131,6 +131,8 @@ def read_range(
             if history.generation.began_ms == written_ms and store.applied > last:
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
             check_clock(replay, history, target, Point.of(store.state()), is_for_keys=True)
+            if target.unix_ms is not None and store.revision == 1:
+                raise ArchiveError("that time is before the first write; to delete all keys, give revision 1")
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))
             return store.revision, [_pair(store.engine, record) for record in records]
 

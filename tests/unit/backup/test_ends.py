@@ -1,6 +1,7 @@
 """The end of a backup is refused as long as anything is left that shows later writes."""
 
 from contextlib import closing, nullcontext, suppress
+from datetime import UTC, datetime
 from functools import partial
 from itertools import combinations, product
 from pathlib import Path
@@ -11,13 +12,13 @@ from test_archive import HOUR_MS, World
 
 from backup.archive import Archive
 from backup.catalog import ArchiveError
-from backup.reading import open_archive
+from backup.reading import open_archive, read_range
 from commands.backup import END, Source
 from config.cluster import StorageConfig
 from protocol.timeline import Origin
 from storage.engine.disk import PosixDisk
 from storage.engine.rocksdb import RocksEngine
-from testing.simulator.storage.recorder import Recorder
+from testing.simulator.storage.recorder import START_MS, Recorder
 
 
 def spoil(world: World, name: str, how: str) -> None:
@@ -121,3 +122,16 @@ def test_verification_of_all_misses_an_earlier_generation_within_its_keep(tmp_pa
     source.verify(tmp_path, every_copy=False)
     with nullcontext() if is_aged else pytest.raises(ArchiveError, match="generation 1 "):
         source.verify(tmp_path, every_copy=True)
+
+
+def test_undo_takes_no_time_before_the_first_write_from_a_backup(tmp_path: Path) -> None:
+    url = (tmp_path / "bucket").as_uri()
+    store = Recorder(open_archive(url, ()), PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig()))
+    with closing(store.store.engine):
+        store.grant(7)
+        store.copy()
+        store.seconds(2, 60_000)
+        store.measure(0)
+    with pytest.raises(ArchiveError, match="before the first write"):
+        read_range(url, [], store.generation.cluster, datetime.fromtimestamp(START_MS / 1000 + 30, UTC), b"", None)
+    assert read_range(url, [], store.generation.cluster, 1, b"", None) == (1, [])
