@@ -228,8 +228,7 @@ class History:
         self._known_end = NOWHERE
         uploads = [file for file in moments if isinstance(file, LogFile) and not file.level]  # a merge adds no entry
         self._uploaded_ms = max([self.stored_ms[file.name] for file in uploads], default=0)
-        unread_moments = [f for f in self.files if isinstance(f, LogFile | Copy) and f.name in self.damaged]
-        unread_moments = list(filter(self._can_be_last, unread_moments)) if len(files) > 1 else []
+        unread_moments = self._unread_moments()
         self.named_end = max([self.end, *map(_point_of, unread_moments)])
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
         self.unread_end = max(unread_moments, key=_point_of).name if self.named_end != self.end else ""
@@ -278,10 +277,14 @@ class History:
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(named)}
         self.hides_doubt = self._bound_hidden_doubts(named)
         """Whether only a new copy can tell how far back a doubt reaches."""
-        self.spans: list[Span] = []
+        self.spans = self._find_spans()
+
+    def _find_spans(self) -> list[Span]:
+        spans: list[Span] = []
         for copy in self.copies:
-            if not self.spans or self.spans[-1].last.index < copy.point.index:
-                self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
+            if not spans or spans[-1].last.index < copy.point.index:
+                spans.append(Span(start_of(copy), self.reach(start_of(copy))))
+        return spans
 
     def _is_attempt(self, listing: Listing) -> bool:
         """A successor beats before it serves. If that note is lost, its log and its later notes still tell."""
@@ -313,6 +316,11 @@ class History:
             pairs += [] if is_part else [(chosen, log)]
         self.decisive += [log.name for pair in pairs for log in pair]
         return pairs
+
+    def _unread_moments(self) -> list[LogFile | Copy]:
+        """Return the files that may not be read and can be the last ones, unless one is all there is."""
+        unread = [file for file in self.files if isinstance(file, LogFile | Copy) and file.name in self.damaged]
+        return list(filter(self._can_be_last, unread)) if len(self.listed) > 1 else []
 
     def _can_be_last(self, damaged: LogFile | Copy) -> bool:
         """Whether a file claims entries after the end, also after a gap, and no upload has followed it."""
