@@ -100,6 +100,24 @@ def misleading(history: History, unix_ms: int, first: Point, last: Point) -> lis
     return [each._replace(after=first, last=None) if 0 < each.until_ms <= unix_ms else each for each in found]
 
 
+def future_ms(history: History, others: list[History], now_ms: int) -> int:
+    """Return how far its last time, or that of a continuation, is after another clock; 0 within the tolerance.
+
+    That is `now_ms`, or the start of a branch that it has not noted as a drill. An error that the bucket has measured
+    does not count, because its bounds are known. The result is only the least error, so it corrects no time.
+    """
+
+    def last_ms(each: History) -> int:
+        results = sorted((at.at, at.ahead_ms) for at in measurements(each) if at.ahead_ms is not None)
+        return each.latest_ms(each.end) - max([0, *(ahead_ms for _, ahead_ms in results[-1:])])
+
+    line = [history, *(each for each in others if each.continues(history) or each.has_moved_from(history))]
+    children = [each for each in others if each.timelines_after(history) and not history.has_run_beside(each)]
+    errors_ms = [last_ms(each) - now_ms for each in line]
+    errors_ms += [last_ms(history) - each.generation.began_ms for each in children if each not in line]
+    return max([0, *(error_ms for error_ms in errors_ms if error_ms > STEP_MS_MAX)])
+
+
 def _around(history: History, unix_ms: int) -> tuple[Point, Point]:
     """Return the points of files between which a time lies."""
     before = max((at for at in history.points if not at.is_doubtful and at.unix_ms <= unix_ms), default=NOWHERE)

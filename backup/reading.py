@@ -1,5 +1,6 @@
 """Reads an archive on the user's machine, with the user's own credentials and keys."""
 
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -10,7 +11,7 @@ from typing import Final
 from backup.archive import THREADS, Archive, read_identities
 from backup.bucket import open_bucket
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, OutOfReach, Target
-from backup.clocks import WrongClock, misleading
+from backup.clocks import WrongClock, future_ms, misleading
 from backup.names import Point
 from backup.replay import Replay
 from backup.witnesses import is_needed
@@ -48,14 +49,27 @@ def replaying(archive: Archive, directory: Path, planned: History) -> Iterator[R
             executor.shutdown(cancel_futures=True)
 
 
-def check_clock(replay: Replay, history: History, target: Target, found: Point, *, is_for_keys: bool) -> None:
+def future_text(history: History, others: list[History], target: Target) -> str:
+    """Return why no time of a generation is sure, or "". Ask right after the listing, because the evidence fades."""
+    error_ms = target.unix_ms is not None and future_ms(history, others, int(time.time() * 1000))
+    ahead = f"the backup's last time is {round(error_ms / 1000)} s after this machine's, or a later generation's start"
+    return f"{ahead}, so a clock can be wrong" if error_ms else ""
+
+
+def check_clock(
+    replay: Replay, history: History, target: Target, found: Point, *, is_for_keys: bool, future: str = ""
+) -> None:
     """Raise `ArchiveError` if the bucket's clock may give a time another moment than the cluster's, which is `found`.
 
     Users and leases change without a revision, so only hash checks may lie between, unless it `is_for_keys`.
+    `future` is the result of `future_text`.
     """
     if target.unix_ms is not None:
         for clock in misleading(history, target.unix_ms, found, found):
             _check_against(replay, history, clock, target.unix_ms, found, is_for_keys=is_for_keys)
+    if future:
+        entry = f" ({ENTRY_PREFIX}{found.index})" * (not is_for_keys)
+        raise ArchiveError(f"{future}; give revision {found.revision}{entry} only if the cluster's clock was right")
 
 
 def _check_against(
@@ -119,6 +133,7 @@ def read_range(
         history = catalog.choose_for(timeline, target, written_ms)
     else:
         history = catalog.choose(target, generation)
+    future = future_text(history, catalog.with_data(), target)
     with scratch_directory("actd-backup-") as work, replaying(archive, Path(work), history) as replay:
         try:
             if may_be_rolled_back:
@@ -130,7 +145,7 @@ def read_range(
             last = written.index - (target.unix_ms is not None)  # a time needs a later entry
             if history.generation.began_ms == written_ms and store.applied > last:
                 raise ArchiveError("the cluster has not uploaded that moment yet; see `actdctl backup status`")
-            check_clock(replay, history, target, Point.of(store.state()), is_for_keys=True)
+            check_clock(replay, history, target, Point.of(store.state()), is_for_keys=True, future=future)
             if target.unix_ms is not None and store.revision == 1:
                 raise ArchiveError("that time is before the first write; to delete all keys, give revision 1")
             records = (with_value(store.engine, row) for _, row in store.engine.scan(*kv_bounds(start, end)))

@@ -27,7 +27,7 @@ from backup.clocks import clock_error_text, errors_of, measurements, unmeasured,
 from backup.gaps import Gap, gap_before, gaps_of, may_be_unsure
 from backup.losses import cut_generations
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
-from backup.reading import check_clock, open_archive, replaying
+from backup.reading import check_clock, future_text, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
 from protocol.clocks import ClockError, ended, pack_errors, unpack_errors
@@ -93,6 +93,7 @@ class Source:
         # Twice, because a web page in place of a listing's later page looks like its end.
         catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=_extent)
         self._history = catalog.choose(self._target, generation)
+        self._future = future_text(self._history, catalog.with_data(), self._target)
         if known is not None:
             if known.generation != self._history.generation:
                 raise ArchiveError(f"an earlier listing had {known.generation.folder} as the latest generation")
@@ -159,7 +160,9 @@ class Source:
         if self.checks_revisions:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
-        if self._history.may_be_of_0_3(self._target):
+        if self._future:
+            typer.echo(f"warning: {self._future}, and --to is refused", err=True)
+        elif self._history.may_be_of_0_3(self._target):
             typer.echo("warning: --to is refused if that is a time of cluster version 0.3", err=True)
         elif problem := clock_error_text(self._history, self._target):
             typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
@@ -195,7 +198,8 @@ class Source:
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
             with ExitStack() as on_failure:
                 on_failure.callback(store.engine.close)
-                check_clock(replay, self._history, self._target, Point.of(store.state()), is_for_keys=False)
+                found = Point.of(store.state())
+                check_clock(replay, self._history, self._target, found, is_for_keys=False, future=self._future)
                 on_failure.pop_all()
         for name, reason in self._archive.damaged.items():
             typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)

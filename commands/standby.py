@@ -24,7 +24,7 @@ from actors.supervisor.data_dir import RESTORING_DIR
 from backup.catalog import ENTRY_PREFIX, ArchiveError, Target, point_text
 from backup.clocks import clock_error_text
 from backup.names import Point
-from backup.reading import check_clock, open_archive, replaying
+from backup.reading import check_clock, future_text, open_archive, replaying
 from commands.backup import END, Chosen, Identities, Source, fixed_moment, revision_by_clock
 from commands.command import Command
 from commands.follower import (
@@ -222,11 +222,15 @@ def _check_equal(position: Position, *, force: bool) -> None:
 def _check_time(feeds: BackupFeeds, to: Target) -> None:
     """Raise `NodeError` if the log or the bucket puts that time in doubt, and a restore would refuse it."""
     history = feeds.history
-    problem = clock_error_text(history, to) or "the source has had doubtful times" * history.has_doubts_since(to)
+    future = future_text(history, feeds.histories, to)
+    problem = (
+        future or clock_error_text(history, to) or "the source has had doubtful times" * history.has_doubts_since(to)
+    )
     if problem := problem or "the source has had cluster version 0.3" * history.may_be_of_0_3(to):
         with scratch_directory("actd-backup-") as work, replaying(feeds.archive, Path(work), history) as replay:
             try:
-                check_clock(replay, history, to, replay.point_at(history.generation, to), is_for_keys=False)
+                found = replay.point_at(history.generation, to)
+                check_clock(replay, history, to, found, is_for_keys=False, future=future)
             except ArchiveError as error:
                 remedy = "use --to here, or `actd restore`, which takes a revision"
                 remedy += f". For this time it says: {error}"
