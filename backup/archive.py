@@ -262,7 +262,7 @@ class Archive:
     def _read_alone[Result](self, read: Callable[[str], Result], name: str, attempts: int = 2) -> Result:
         """Raise `FileDamaged` for a file that hangs again and again while others come. Or it would stop all uploads.
 
-        A restore does not read pieces so: it fetches many at once, which can be late because the link is slow.
+        A restore first fetches many pieces at once, which can be late because the link is slow.
         """
         for _ in range(attempts):
             with suppress(BucketLate):
@@ -320,7 +320,7 @@ class Archive:
         self._each(fetch, {name: size for name, size in new.items() if size <= SMALL_BYTES_MAX})
         for name in sorted(new.keys() - self.damaged.keys()):  # in turn: a small one can unpack to `FILE_BYTES_MAX`
             with suppress(FileDamaged):
-                self._try_content(name, fetched.pop(name) if name in fetched else self._read_alone(self.get, name))
+                self._try_content(name, fetched.pop(name) if name in fetched else self.get_alone(name))
         return not any(name in self.damaged for name in wanted)
 
     # --- writing ---------------------------------------------------------------------------------
@@ -601,6 +601,10 @@ class Archive:
         self._intact.add(name)
         return data
 
+    def get_alone(self, name: str) -> bytes:
+        """Return as `get`, while no other request runs. A file that hangs counts as one that may not be read."""
+        return self._read_alone(self.get, name)
+
     def hashes(self, history: History, copy: Copy) -> Hashes:
         """Return those that the cluster has recorded for a copy. Raises as `decode`."""
         manifest = history.manifests[copy]
@@ -664,7 +668,7 @@ class Archive:
 
     def parts(self, log: LogFile) -> list[tuple[LogFile, bytes]]:
         """Return the files that were merged into `log`, or else that file itself, each with its stored content."""
-        return self._parts_in(log, self._read_alone(self.get, log.name))
+        return self._parts_in(log, self.get_alone(log.name))
 
     def check_written(self, history: History, end: Point) -> None:
         """Raise `ArchiveError` unless a file ends where the cluster's last upload has. Its time counts unless it is 0.

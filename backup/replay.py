@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from backup.archive import PIECE_BYTES, Archive, FileDamaged, KeyMissing
-from backup.bucket import BucketFailed
+from backup.bucket import BucketFailed, BucketLate
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, History, OutOfReach, StoreFile, Target, point_text
 from backup.clocks import misleading
 from backup.names import ENCRYPTED, Copy, Generation, LogFile, Point
@@ -236,7 +236,7 @@ class Replay:
     def _fetch(self, path: str, history: History, copy: Copy) -> MvccStore:
         self._disk.remove_tree(path)
         self._disk.make_dir(path)
-        files, failures = history.manifests[copy].files, list[FileDamaged]()
+        files, failures = history.manifests[copy].files, dict[str, FileDamaged | BucketLate]()
         pieces = [name for file in files for name in file.pieces]
         if len(set(pieces)) < len(pieces) or any(file.size > len(file.pieces) * PIECE_BYTES for file in files):
             raise self._archive.damage(copy.name, "has files that its pieces cannot make")
@@ -245,7 +245,9 @@ class Replay:
             raise DiskFailed(f"{copy.name}: its {size} bytes do not fit into the free space; make room")
         # All fetches end before a failure is raised, because another copy may then take this directory.
         deque(self.map(partial(self._fetch_file, path, history, copy, failures), files), maxlen=0)
-        for error in failures:
+        for name, error in failures.items():
+            if isinstance(error, BucketLate):  # if it also hangs alone, another copy may do
+                self._archive.get_alone(name)
             raise error
         self._disk.sync_dir(path)
         with ExitStack() as on_failure:
@@ -274,7 +276,7 @@ class Replay:
             raise self._archive.damage(copy.name, f"has a wrong size for {piece.name}")
 
     def _fetch_file(
-        self, path: str, history: History, copy: Copy, failures: list[FileDamaged], stored: StoreFile
+        self, path: str, history: History, copy: Copy, failures: dict[str, FileDamaged | BucketLate], stored: StoreFile
     ) -> None:
         """Write no more than its size, and nothing more once there are `failures`."""
         if failures:
@@ -287,14 +289,14 @@ class Replay:
                     for part in self._archive.decode(piece.name, data, PIECE_BYTES, is_encrypted=is_encrypted):
                         if (size := size + len(part)) <= stored.size:
                             file.write_at(size - len(part), part)
-                except FileDamaged as error:
-                    failures.append(error)
+                except (FileDamaged, BucketLate) as error:
+                    failures[piece.name] = error
                     return
                 self.on_progress(piece.size)
                 if size > stored.size:
                     break
             if size != stored.size:
-                failures.append(self._archive.damage(copy.name, f"has a wrong size for {stored.name}"))
+                failures[copy.name] = self._archive.damage(copy.name, f"has a wrong size for {stored.name}")
             file.sync()
 
     def _advance(self, store: MvccStore, history: History, to: Target, *, can_begin_again: bool = False) -> None:

@@ -145,7 +145,7 @@ class Source:
         archive, history = self._archive, self._history
         pieces = sorted((history.pieces[name] for name in history.pieces_of(self._copy)), key=lambda each: each.size)
         for name in [piece.name for piece in pieces[:1]]:
-            next(archive.decode(name, archive.get(name), FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
+            next(archive.decode(name, archive.get_alone(name), FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
         for log in self._logs_from(self._copy)[-1:]:
             for part, data in [each for each in archive.parts(log) if each[0].last.index > self._copy.point.index][:1]:
                 archive.entries(log, part, data)

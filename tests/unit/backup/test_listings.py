@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import combinations
 from pathlib import Path
@@ -160,3 +160,21 @@ def test_note_that_has_hung_delays_few_listings_and_counts_again_when_it_comes()
         assert all(archive.catalog().histories[world.generation].unread_about for _ in range(20))
     assert len(asked) == 2 * 2 * 3
     assert [archive.catalog() for _ in range(20)][-1].histories[world.generation].about
+
+
+@pytest.mark.parametrize("what", ["one piece", "that once", "all pieces"])
+def test_piece_that_hangs_is_replaced_by_an_earlier_copy_and_the_log(what: str) -> None:
+    """One that is late only beside others can be so because the link is slow."""
+    world = World()
+    world.seconds(1)
+    world.copy(is_fresh=True)
+    history, replay = world.history(), world.replay()
+    (piece,) = history.pieces_of(history.copies[-1])
+    names = [name for name in world.bucket if ("/pieces/" if what == "all pieces" else piece) in name]
+    with hanging(world, *names) as asked:
+        if what == "that once":
+            get = world.bucket.get
+            world.bucket.get = lambda name: world.bucket[name] if asked else get(name)
+        with nullcontext() if what == "one piece" else pytest.raises(BucketLate if "once" in what else ArchiveError):
+            assert replay.restore("restored", world.generation, Target()).revision == world.point.revision
+    assert sorted(replay._archive.damaged) == sorted(names) * (what != "that once")
