@@ -367,6 +367,8 @@ def _lines(catalog: Catalog, history: History) -> Iterator[str]:
     yield from (gap.text for gap in _gaps(catalog, history))
     for began_ms in history.about.lacks if history.about else ():
         yield f"it lacks the last entries of generation {began_ms}, as after a rollback of the disks"
+    for began_ms in cut_generations(catalog, history.about, history.end.unix_ms) if history.about else ():
+        yield f"files of the earlier generation {began_ms} are gone"
     if history.recipients:
         yield f"encrypted for {', '.join(history.recipients)}"
     if history.end == NOWHERE and history.pieces and not (history.is_lost or history.damaged):

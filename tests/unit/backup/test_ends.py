@@ -11,9 +11,9 @@ import pytest
 from test_archive import HOUR_MS, World
 
 from backup.archive import Archive
-from backup.catalog import ArchiveError
+from backup.catalog import ArchiveError, Target
 from backup.reading import open_archive, read_range
-from commands.backup import END, Source
+from commands.backup import END, Source, _lines
 from config.cluster import StorageConfig
 from protocol.timeline import Origin
 from storage.engine.disk import PosixDisk
@@ -118,6 +118,8 @@ def test_verification_of_all_misses_an_earlier_generation_within_its_keep(tmp_pa
         store.describe(HOUR_MS, ends=((1, 5, store.now_ms + HOUR_MS),))
         store.copy()
         store.seconds(1, HOUR_MS if is_aged else 1000)
+    catalog = store.archive.catalog()
+    assert any("generation 1 " in line for line in _lines(catalog, catalog.choose(Target()))) != is_aged
     source = Source(url, END, None, None)
     source.verify(tmp_path, every_copy=False)
     with nullcontext() if is_aged else pytest.raises(ArchiveError, match="generation 1 "):
