@@ -354,6 +354,7 @@ def _save_first_copy(node: NewNode, work: Path, configuration: Configuration, cl
         peer_urls=configuration.voter_urls(),
         beats=True,
         is_successor=True,
+        vanished_ms=claim.history.about.vanished_ms if claim.history.about else 0,
     )
     claim.clear_attempts()
     archive.write_note(generation, "seen", configuration.voters[0])

@@ -30,15 +30,16 @@ def test_successor_starts_on_a_volume_that_takes_only_the_log(tmp_path: Path, mo
     archive = Archive(open_bucket(url))
     recorder = Recorder(archive, PosixDisk(tmp_path), partial(RocksEngine, tmp_path, config=StorageConfig()))
     with closing(recorder.store.engine):
-        recorder.describe(1000)
+        recorder.describe(1000, vanished_ms=7)
         recorder.seconds(1)
         recorder.copy()
     monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage._replace(total=10**10, free=4 * 10**8))
     node = node_of_flags({"name": "n1", "data-dir": tmp_path / "n1", "backup-url": url})
-    claim = Mock(next_generation=lambda _unix_ms: GENERATION.began_ms + 1)
+    claim = Mock(next_generation=lambda _unix_ms: GENERATION.began_ms + 1, history=archive.catalog().choose(Target()))
     claim.wins = lambda generation: archive.write_note(generation, "seen", 0)
     restore_from_backup(Source(url, END, [], None), node, claim=claim)
     assert [len(each.copies) for each in archive.catalog().histories.values()] == [1, 1]
+    assert [each.about.vanished_ms for each in archive.catalog().histories.values()] == [7, 7], "it keeps the alarm"
 
 
 def test_successor_with_a_complete_copy_asks_until_the_bucket_answers(monkeypatch: pytest.MonkeyPatch) -> None:
