@@ -226,7 +226,9 @@ class History:
         self.end = _point_of(moments[-1]) if moments else NOWHERE
         """The latest point of a valid file, restorable or not."""
         self._known_end = NOWHERE
-        unread_moments = self._unread_moments(moments)
+        uploads = [file for file in moments if isinstance(file, LogFile) and not file.level]  # a merge adds no entry
+        self._uploaded_ms = max([self.stored_ms[file.name] for file in uploads], default=0)
+        unread_moments = self._unread_moments()
         self.named_end = max([self.end, *map(_point_of, unread_moments)])
         """The same with the files that may not be read. They are not known to be invalid, so nothing goes past them."""
         self.unread_end = max(unread_moments, key=_point_of).name if self.named_end != self.end else ""
@@ -252,6 +254,8 @@ class History:
         suspected = set(self.about.damaged if self.about else ())
         self.decisive += [file.name for file in sound if file.name in suspected]
         self.pieces = {file.name.rpartition("/")[2]: file for file in sound if isinstance(file, Piece)}
+        if not (moments or self.about):  # for `is_lost`; twice as many after each round of invalid ones
+            self.decisive += [file.name for file in self.pieces.values()][: 2 + len(self.damaged)]
         read = [(file, listing.contents[file.name]) for file in sound if isinstance(file, Copy)]
         self.manifests = {file: manifest for file, manifest in read if isinstance(manifest, Manifest)}
         self.copies = sorted(filter(self._is_complete, self.manifests), key=lambda copy: (copy.point, copy.name))
@@ -273,10 +277,14 @@ class History:
         self._first_ms = {point.doubts: point.unix_ms for point in reversed(named)}
         self.hides_doubt = self._bound_hidden_doubts(named)
         """Whether only a new copy can tell how far back a doubt reaches."""
-        self.spans: list[Span] = []
+        self.spans = self._find_spans()
+
+    def _find_spans(self) -> list[Span]:
+        spans: list[Span] = []
         for copy in self.copies:
-            if not self.spans or self.spans[-1].last.index < copy.point.index:
-                self.spans.append(Span(start_of(copy), self.reach(start_of(copy))))
+            if not spans or spans[-1].last.index < copy.point.index:
+                spans.append(Span(start_of(copy), self.reach(start_of(copy))))
+        return spans
 
     def _is_attempt(self, listing: Listing) -> bool:
         """A successor beats before it serves. If that note is lost, its log and its later notes still tell."""
@@ -309,13 +317,14 @@ class History:
         self.decisive += [log.name for pair in pairs for log in pair]
         return pairs
 
-    def _unread_moments(self, valid: list[LogFile | Copy]) -> list[LogFile | Copy]:
-        """Return the files after the end that may not be read, unless one is all there is, or uploads have gone on."""
-        uploads = [file for file in valid if isinstance(file, LogFile) and not file.level]  # a merge adds no entry
-        since_ms = max([self.stored_ms[file.name] for file in uploads], default=0)
-        unread = [f for f in self.files if isinstance(f, LogFile | Copy) and self.damaged.get(f.name) == UNREADABLE]
-        later = [file for file in unread if _point_of(file) > self.end and self._damaged_ms[file.name] >= since_ms]
-        return later if len(self.listed) > 1 else []
+    def _unread_moments(self) -> list[LogFile | Copy]:
+        """Return the files that may not be read and can be the last ones, unless one is all there is."""
+        unread = [file for file in self.files if isinstance(file, LogFile | Copy) and file.name in self.damaged]
+        return list(filter(self._can_be_last, unread)) if len(self.listed) > 1 else []
+
+    def _can_be_last(self, damaged: LogFile | Copy) -> bool:
+        """Whether a file claims entries after the end, also after a gap, and no upload has followed it."""
+        return _point_of(damaged) > self.end and self._damaged_ms[damaged.name] >= self._uploaded_ms
 
     def _find_encryption(self) -> bool:
         if (self.about and self.about.is_encrypted) or any(each.recipients for each in self.manifests.values()):
@@ -352,10 +361,11 @@ class History:
 
     @property
     def is_lost(self) -> bool:
-        """Whether it has had data, and has no valid file of that. A single invalid file shows nothing."""
+        """Whether it can have had data, and has no valid file of that. A single file shows nothing."""
         has_note = any(note.size for note in _abouts(self.listed))
         has_moment = any(isinstance(file, LogFile | Copy) and file.size for file in self.listed)
         has_had_files = has_note and (has_moment or bool(self.about and self.about.copied))
+        has_had_files |= self.about is None and len(self.files) > 1  # only `about` tells that it has had none
         return self.end == NOWHERE and ((has_had_files and not self.is_attempt) or bool(self.notes("late")))
 
     @property
@@ -470,15 +480,17 @@ class History:
             return
         index = later[0].branch.index if later else child.points[0].index if child.points else 0
         branch_ms = max((point for point in self.points if point.index <= index), default=NOWHERE).unix_ms
-        began_ms, told = child.generation.began_ms, {}
+        began_ms = child.generation.began_ms
         for first in later[:1]:
             branch_ms = (first.branch_ms if first.origin == Origin.RESTORE else 0) or branch_ms
             began_ms = min(first.unix_ms or branch_ms, began_ms)
         error_ms = branch_ms - began_ms
         is_contradicted = error_ms > STEP_MS_MAX
-        if all(each.first == each.branch.index for each in later):  # a restore from a file counts its doubts anew
-            continues = not later or child.continues(self)
-            told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
+        continues = not later or child.continues(self)
+        told = {at: ms for at, ms in child._first_ms.items() if continues or (is_contradicted and ms < began_ms)}
+        if any(each.first != each.branch.index for each in later):  # a file's cluster counts anew, from no time
+            self._take_back((self.end.doubts + 1, unix_ms) for unix_ms in told.values() if unix_ms)
+            told = {}
         if is_contradicted:
             since_ms = began_ms
             if error_ms > JUMP_MS and all(unix_ms >= began_ms for unix_ms in told.values()):
@@ -601,6 +613,8 @@ class History:
         """Raise `ArchiveError` if a member may have written later moments to another place."""
         if self.unread_about:
             raise self.refusal(self.end, f"{self.unread_about}, so it is unknown who else has written")
+        if self.has_lost_notes:
+            raise self.refusal(self.end, f"the notes in {self.generation.folder}/about are gone, as later files can be")
         if any(note.number > self.end.index for note in self.notes("late")):
             raise self.refusal(self.end, "a member has had later entries, which its leader may have written elsewhere")
         has_log = any(log.last.index > copy.point.index for log in self.logs[-1:] for copy in self.copies[-1:])
@@ -694,11 +708,12 @@ class History:
         if not isinstance(file, LogFile | Copy) or not file.size:  # a cut upload still has its size in its name
             return False
         written_ms, is_end = self._damaged_ms.get(file.name), index == self.end.index
+        if is_end and written_ms is not None and self._can_be_last(file):
+            return True
         later = [log for log in self.logs if written_ms is not None and self.stored_ms[log.name] > written_ms]
-        if isinstance(file, Copy):  # it can be all that follows a gap
-            return is_end and file.point > self.end and file.point.revision > self.end.revision and not later
-        is_refuted = is_end and any(log.last.index >= file.first for log in later)
-        return file.first <= index + 1 <= file.last.index and not is_refuted
+        if isinstance(file, Copy) or (is_end and any(log.last.index >= file.first for log in later)):
+            return False
+        return file.first <= index + 1 <= file.last.index
 
 
 def _abouts(files: list[File]) -> list[Note]:
@@ -761,8 +776,9 @@ class Catalog:
             grouped.setdefault(generation, []).append(file)
         self.histories = {each: History(each, found, listing) for each, found in grouped.items()}
         self.has_newer = has_newer
-        # Each passes on what it has learnt. Terms tell the order, because a wrong clock can have given the names.
-        for history in sorted(self.with_data(), key=lambda each: min(each.points, default=each.end).term)[::-1]:
+        # Each passes on what it has learnt. A wrong clock can have given the names, and a file restarts the terms.
+        depth = {each: len(each.about.lineage) if each.about else 0 for each in self.with_data()}
+        for history in sorted(depth, key=lambda each: (depth[each], min(each.points, default=each.end).term))[::-1]:
             for earlier in self.earlier(history):
                 earlier.learn_times(history)
 

@@ -25,8 +25,9 @@ from backup.bucket import BucketFailed, stale_listing
 from backup.catalog import ENTRY_PREFIX, NOWHERE, ArchiveError, Catalog, History, Target, point_text, start_of
 from backup.clocks import clock_error_text, errors_of, measurements, unmeasured, without_note
 from backup.gaps import Gap, gap_before, gaps_of, may_be_unsure
+from backup.losses import cut_generations
 from backup.names import BEGIN_MAX, ENCRYPTED, FILE_BYTES_MAX, Copy, Generation, LogFile, Point
-from backup.reading import check_clock, open_archive, replaying
+from backup.reading import check_clock, future_text, open_archive, replaying
 from backup.replay import Replay, begin_new_cluster
 from commands.command import Command
 from protocol.clocks import ClockError, ended, pack_errors, unpack_errors
@@ -92,6 +93,7 @@ class Source:
         # Twice, because a web page in place of a listing's later page looks like its end.
         catalog = max([self._archive.catalog(cluster) for _ in range(2)][::-1], key=_extent)
         self._history = catalog.choose(self._target, generation)
+        self._future = future_text(self._history, catalog.with_data(), self._target)
         if known is not None:
             if known.generation != self._history.generation:
                 raise ArchiveError(f"an earlier listing had {known.generation.folder} as the latest generation")
@@ -127,15 +129,26 @@ class Source:
         return logs[: 1 + sum(self._target.distance_from(log.last) > 0 for log in logs)]
 
     def check_keys(self) -> None:
-        """Decrypt a file of the copy, and the last of the log. Raise `ArchiveError` if the keys do not fit."""
+        """Decrypt a file of the copy, and the last of the log. Raise `ArchiveError` if the keys do not fit.
+
+        After a damaged file it plans anew, as the restore would, so it never returns without having tried the keys.
+        """
+        while True:
+            with suppress(FileDamaged):
+                return self._try_keys()
+            earlier, generation = self._history, self._history.generation
+            history = self._archive.catalog(generation.cluster).histories.get(generation) or History(generation, [])
+            history.remember(earlier)
+            self._history, self._copy = history, history.base(self._target)
+
+    def _try_keys(self) -> None:
         archive, history = self._archive, self._history
         pieces = sorted((history.pieces[name] for name in history.pieces_of(self._copy)), key=lambda each: each.size)
-        with suppress(FileDamaged):  # the restore may find another way
-            files = [(piece.name, archive.get(piece.name)) for piece in pieces[:1]]
-            parts = [each for log in self._logs_from(self._copy)[-1:] for each in archive.parts(log)]
-            files += [(part.name, data) for part, data in parts if part.last.index > self._copy.point.index][:1]
-            for name, data in files:
-                next(archive.decode(name, data, FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
+        for name in [piece.name for piece in pieces[:1]]:
+            next(archive.decode(name, archive.get_alone(name), FILE_BYTES_MAX, is_encrypted=name.endswith(ENCRYPTED)))
+        for log in self._logs_from(self._copy)[-1:]:
+            for part, data in [each for each in archive.parts(log) if each[0].last.index > self._copy.point.index][:1]:
+                archive.entries(log, part, data)
 
     def _bytes_from(self, *copies: Copy) -> int:
         """Return the stored size of copies, and of the log from the first to the target."""
@@ -147,7 +160,9 @@ class Source:
         if self.checks_revisions:
             passed = [log.last for log in self._logs_from(self._copy) if self._target.distance_from(log.last) > 0]
             self._history.check_undisputed(self._copy, passed[-1].index if passed else 0)
-        if self._history.may_be_of_0_3(self._target):
+        if self._future:
+            typer.echo(f"warning: {self._future}, and --to is refused", err=True)
+        elif self._history.may_be_of_0_3(self._target):
             typer.echo("warning: --to is refused if that is a time of cluster version 0.3", err=True)
         elif problem := clock_error_text(self._history, self._target):
             typer.echo(f"warning: {problem}, so --to is refused if that changes its entry", err=True)
@@ -183,7 +198,8 @@ class Source:
             store = replay.restore(STORE_DIR, self._history.generation, self._target)
             with ExitStack() as on_failure:
                 on_failure.callback(store.engine.close)
-                check_clock(replay, self._history, self._target, Point.of(store.state()), is_for_keys=False)
+                found = Point.of(store.state())
+                check_clock(replay, self._history, self._target, found, is_for_keys=False, future=self._future)
                 on_failure.pop_all()
         for name, reason in self._archive.damaged.items():
             typer.echo(f"warning: {name}: {reason}; the restore did not need it", err=True)
@@ -245,6 +261,8 @@ class Source:
             typer.echo(f"warning: {name}: {reason}; nothing needs it, so you can delete it", err=True)
         if history.has_lost_files():
             raise ArchiveError("files that the cluster has written are gone; `actd backup list` shows what is left")
+        if every_copy and history.about and (cut := cut_generations(catalog, history.about, history.end.unix_ms)):
+            raise ArchiveError(f"files of generation {cut[0]} are gone; `actd backup list` shows what is left")
         self._archive.check_written(self._history, written)
         for after, before, cause in _gaps(catalog, history):
             if before and cause == "files":
@@ -349,6 +367,8 @@ def _lines(catalog: Catalog, history: History) -> Iterator[str]:
     yield from (gap.text for gap in _gaps(catalog, history))
     for began_ms in history.about.lacks if history.about else ():
         yield f"it lacks the last entries of generation {began_ms}, as after a rollback of the disks"
+    for began_ms in cut_generations(catalog, history.about, history.end.unix_ms) if history.about else ():
+        yield f"files of the earlier generation {began_ms} are gone"
     if history.recipients:
         yield f"encrypted for {', '.join(history.recipients)}"
     if history.end == NOWHERE and history.pieces and not (history.is_lost or history.damaged):

@@ -424,7 +424,7 @@ def test_invalid_files_make_no_generation_an_encrypted_one_and_cost_few_rounds()
     listing = mock.patch.object(world.bucket, "list", wraps=world.bucket.list)
     with mock.patch("backup.archive.Catalog", wraps=Catalog) as rounds, listing as listings:
         assert not world.archive.catalog().histories[other].is_encrypted
-    assert (rounds.call_count, listings.call_count) == (11, 1)
+    assert (rounds.call_count, listings.call_count) == (10, 1)
 
 
 @pytest.mark.parametrize("index", [1, 900], ids=["contradicting", "beyond the end"])
@@ -494,7 +494,8 @@ def test_a_name_raises_the_revision_of_a_restore_only_as_far_as_later_names_can_
     world.seconds(3)
     world.bucket.put(added := f"{GENERATION.folder}/log/9000-9000-t1-r{named}-{world.unix_ms}-1-00000000.zst", b"x")
     with mock.patch("commands.backup.open_archive", return_value=denying(world, [added])):
-        assert Source("", END, None, None).highest_revision == (named if counts else world.point.revision)
+        source = Source("", f"entry:{world.point.index}", None, None)
+        assert source.highest_revision == (named if counts else world.point.revision)
 
 
 def test_a_member_that_waits_for_a_later_generation_does_not_serve_when_the_bucket_fails() -> None:
