@@ -52,10 +52,10 @@ def print_plan(plan: Move | Restart, states: States) -> None:
     rows = [("MEMBER", "PEER URLS", "LOG ENDS AT", "PLAN")]
     for member, record in sorted(members.items(), key=lambda item: names[item[0]]):
         state = states.get(member)
+        place = f" at {','.join(state.peer_urls)}" if state and state.peer_urls != record.peer_urls else ""
         if isinstance(plan, Move):
             action = f"moves to {','.join(plan.peer_urls[member])}" if member in plan.peer_urls else "stays"
         elif member == plan.survivor:
-            place = f" at {','.join(state.peer_urls)}" if state and state.peer_urls != record.peer_urls else ""
             action = f"continues alone{place}: it has the newest log"
         elif record.store == NO_STORE:
             action = "is removed; it has never started, so add it again"
@@ -64,7 +64,7 @@ def print_plan(plan: Move | Restart, states: States) -> None:
         elif state is None and states[plan.survivor].peer_urls != members[plan.survivor].peer_urls:
             action = "is removed; it takes a moved survivor for a copy, so a majority that returns SERVES its old data"
         else:
-            action = "is removed, and joins again by itself" + ("" if state else " if it returns")
+            action = "is removed, and joins again by itself" + (place if state else " if it returns")
         log = f"entry {state.last.index}, term {state.last.term}" if state else "(no answer)"
         rows.append((names[member], ",".join(record.peer_urls), log, action))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -380,9 +380,10 @@ def _new_address(state: MemberState, change: MemberChange) -> ErrorCode:
 
 
 def _urls_taken(configuration: Configuration, change: MemberChange) -> bool:
-    taken = {
-        url for member, record in configuration.members.items() if member != change.member for url in record.peer_urls
-    }
+    """A member can take the place of an awaited one. Of two awaited ones, the first to return would end the other."""
+    awaited = configuration.awaited()
+    records = configuration.members | (awaited if change.member in awaited else {})
+    taken = {url for member, record in records.items() if member != change.member for url in record.peer_urls}
     return bool(taken & set(change.peer_urls))
 
 

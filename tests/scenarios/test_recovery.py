@@ -174,6 +174,14 @@ def ask_for_repair(leader: Node, peer_url: str, old_store: int, damage: str = "r
     return reply
 
 
+@pytest.mark.parametrize(("host", "moves"), [("new", True), ("n3", False)])
+def test_operator_moves_a_lost_member_but_not_to_the_address_of_another_one(host: str, *, moves: bool) -> None:
+    world, node = recovered()
+    change(world, ChangeKind.UPDATE, 2, f"http://{host}:2380")
+    world.settle()
+    assert awaited(node)[MemberId(2)] == (f"http://{host if moves else 'n2'}:2380",)
+
+
 @pytest.mark.parametrize("who", ["the member", "a copy", "a stranger"])
 def test_lost_member_returns_at_another_address_only_if_the_plan_has_that(who: str) -> None:
     world, node = recovered()
