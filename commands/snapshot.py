@@ -126,7 +126,8 @@ def _is_of_another(directory: Path) -> bool:
     with suppress(OSError, ValueError, KeyError, TypeError):
         known, log = json.loads((directory / IDENTITY_FILE).read_bytes()), directory / WAL_DIR
         own = int(known["store"], 16)
-        return any(writer != own for writer in writers_of(log)) or has_run_apart(log, own, known.get("starts", []))
+        is_apart = has_run_apart(log, own, int(known["incarnation"]), known.get("starts", []))
+        return is_apart or any(writer != own for writer in writers_of(log))
     return False
 
 

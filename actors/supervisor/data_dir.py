@@ -28,7 +28,7 @@ from pydantic import TypeAdapter
 
 from actors.links.local import RUN_DIR
 from actors.runtime.bootstrap import JoinedCluster
-from actors.supervisor.last_start import has_run_apart, last_start, note_last_start
+from actors.supervisor.last_start import has_run_apart, last_start, new_token, note_last_start
 from actors.supervisor.log_summary import LogSummary, summarize_log
 from actors.supervisor.member_note import MEMBER_PATH, MemberPath, check_member_path, place_note
 from actors.supervisor.presence import show_presence
@@ -725,7 +725,7 @@ class DataDirectory:
         except (ValueError, KeyError, TypeError) as error:
             raise Damaged(Damage.LOG, f"{identity}: not readable as an identity: {error}") from error
         check_links(self.path, last_path)
-        if has_run_apart(self.path / WAL_DIR, self.store, self._starts):
+        if has_run_apart(self.path / WAL_DIR, self.store, self._incarnation, self._starts):
             raise StartRefused(
                 f"{self.path} and its log in {(self.path / WAL_DIR).resolve()} have not last run together: one is "
                 "older, or a clone's. Mount the right volumes; if one is lost, see docs/repair.md, By hand"
@@ -758,7 +758,7 @@ class DataDirectory:
     def next_incarnation(self) -> Incarnation:
         """Return a new incarnation number. It is on disk when this returns."""
         self._incarnation += 1
-        self._starts = [last_start(self.path / WAL_DIR, self.store), secrets.token_hex(8)]
+        self._starts = [last_start(self.path / WAL_DIR, self.store), new_token(self._incarnation)]
         self._write()
         note_last_start(self.path / WAL_DIR, self.store, self._starts[-1])
         return Incarnation(self._incarnation)

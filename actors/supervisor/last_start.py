@@ -5,6 +5,7 @@ So each start writes a random token to both.
 Invariant: the identity has the log's token, also after a crash between the two writes.
 """
 
+import secrets
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -35,6 +36,15 @@ def note_last_start(log: Path, store: int, token: str) -> None:
             (log / LAST_START_FILE).unlink(missing_ok=True)
 
 
-def has_run_apart(log: Path, store: int, tokens: list[str]) -> bool:
-    """Return whether the log's token is none of those in the identity. One from release 0.3 has none."""
-    return bool(tokens) and last_start(log, store) not in ("", *tokens)
+def new_token(incarnation: int) -> str:
+    return f"{incarnation}.{secrets.token_hex(8)}"
+
+
+def has_run_apart(log: Path, store: int, incarnation: int, tokens: list[str]) -> bool:
+    """Return whether the log's token is none of those in the identity.
+
+    Release 0.3 drops them, so then only a later start than the identity's `incarnation` shows it.
+    """
+    token = last_start(log, store)
+    noted = token.partition(".")[0]
+    return token not in ("", *tokens) if tokens else noted.isdecimal() and int(noted) > incarnation

@@ -386,7 +386,8 @@ def test_deleted_lock_file_is_made_again(tmp_path: Path, *, is_replaced: bool) -
             directory(tmp_path).open()
 
 
-def test_directory_that_is_older_than_its_log_on_another_volume_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_of_0_3", [False, True])
+def test_directory_that_is_older_than_its_log_on_another_volume_is_refused(tmp_path: Path, *, is_of_0_3: bool) -> None:
     node = config().nodes[0].model_copy(update={"wal_dir": str(tmp_path / "ssd")})
     identity = tmp_path / "data" / "identity.json"
 
@@ -394,8 +395,9 @@ def test_directory_that_is_older_than_its_log_on_another_volume_is_refused(tmp_p
         with closing(DataDirectory(identity.parent, config().model_copy(update={"nodes": (node,)}), "n1")) as member:
             member.open()
             member.next_incarnation()
-        return identity.read_bytes()
+        return identity.read_bytes().replace(b'"starts"', b'"unknown"' if is_of_0_3 else b'"starts"')
 
+    identity.write_bytes(start())
     older, _ = start(), start()
     identity.write_bytes(older)
     with pytest.raises(StartRefused, match="have not last run together"):
