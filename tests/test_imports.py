@@ -43,7 +43,7 @@ AT_THE_EDGE = {
     "actors/runtime/connection_errors.py", "actors/runtime/internal_errors.py",
     "storage/engine/checkpoint.py", "storage/engine/disk.py", "storage/engine/rocksdb.py", "backup/bucket.py",
     "storage/scratch.py", "storage/volumes.py",
-    "backup/succession.py",
+    "backup/succession.py", "backup/reading.py",
     *(f"actors/feeder/{name}.py" for name in ("client", "comparison", "main", "peers", "transport")),
 }  # fmt: skip
 """Folders and modules of these packages that are allowed to do IO."""
