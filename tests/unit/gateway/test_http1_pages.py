@@ -202,13 +202,13 @@ def test_v2_key_can_have_a_line_feed(gateway: EchoGateway) -> None:
 
 
 @pytest.mark.parametrize("field", [b"host: \xff", b"host: xn--", b"host: a\r\nsec-websocket-protocol: \xff"])
-def test_undecodable_websocket_handshake_ends_only_its_connection(gateway: EchoGateway, field: bytes) -> None:
-    """The library raises a `UnicodeError` for it."""
-    upgrade = b"connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: AAAA"
+def test_undecodable_websocket_handshake_affects_only_its_connection(gateway: EchoGateway, field: bytes) -> None:
+    upgrade = b"connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: "
+    upgrade += b"A" * 22 + b"=="
     with socket.create_connection(("127.0.0.1", gateway.client_port.port), timeout=20) as raw:
         raw.sendall(b"GET /v3/watch HTTP/1.1\r\n%b\r\n%b\r\n\r\n" % (field, upgrade))
         with contextlib.suppress(ConnectionResetError):
-            assert raw.recv(100) == b""
+            assert raw.recv(100)[:10] in (b"", b"HTTP/1.1 1", b"HTTP/1.1 4")
     assert get(gateway, "/version")[0] == 200
 
 

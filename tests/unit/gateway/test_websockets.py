@@ -3,6 +3,7 @@
 import asyncio
 from base64 import b64encode
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -79,9 +80,10 @@ def test_call_of_closed_websocket_is_cancelled(gateway: EchoGateway, connect: Co
 
 def test_message_over_the_limit_closes_the_websocket(gateway: EchoGateway, connect: Connect) -> None:
     websocket = connect("/v3/kv/put")
-    websocket.send("x" * (BODY_FACTOR * gateway.shared.message_bytes_max + 1))
-    answer = websocket.receive()
-    assert answer is None or (answer["code"], websocket.receive()) == (8, None)
+    with suppress(ConnectionError):  # the length in its header is enough, so it may be closed while this sends
+        websocket.send("x" * (BODY_FACTOR * gateway.shared.message_bytes_max + 1))
+        answer = websocket.receive()
+        assert answer is None or (answer["code"], websocket.receive()) == (8, None)
     wait_until(lambda: gateway.kept_bytes() == 0, TIMEOUT_S, "the buffer is empty")
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import structlog
 from uvicorn.config import Config
-from uvicorn.protocols.websockets.wsproto_impl import WSProtocol
+from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 from uvicorn.server import ServerState
 
 from actors.gateway.apis.asgi import BODY_BYTES_MAX, HOLDER, WEBSOCKET, AsgiApp, Event, Receive, Send, not_found
@@ -29,15 +29,15 @@ BEARER: Final = "Bearer"
 _DROPPED_FIELDS: Final = (b"content-length", b"transfer-encoding")
 
 
-class WebSocketConnection(WSProtocol):
+class WebSocketConnection(WebSocketsSansIOProtocol):
     """uvicorn's protocol, with what the socket asks of an `Http1Connection`."""
 
     def __init__(self, app: AsgiApp, holder: Holder) -> None:
         super().__init__(_uvicorn_config(), ServerState(), {})
-        self.app = with_absolute_urls(with_websockets(app, holder))  # type: ignore[assignment]
+        self.app = with_absolute_urls(with_websockets(app, holder))
 
     def data_received(self, data: bytes) -> None:
-        """Process `data`. wsproto raises errors that it does not declare, for example for a host that is not ASCII."""
+        """Process `data`. An odd handshake can raise errors that nothing declares, as for a path that is not ASCII."""
         try:
             super().data_received(data)
         except Exception as error:  # noqa: BLE001 - the client's fault, so it is not counted
@@ -51,7 +51,7 @@ class WebSocketConnection(WSProtocol):
 
     @property
     def buffered_bytes(self) -> int:
-        return int(self.buffer.length) if hasattr(self, "buffer") else 0  # not in all versions of uvicorn
+        return len(self.data) + len(self.conn.reader.buffer)
 
     def close_if_idle(self, now: int) -> None:
         """Do nothing: uvicorn's pings find clients that are gone."""
@@ -60,11 +60,13 @@ class WebSocketConnection(WSProtocol):
 @cache
 def _uvicorn_config() -> Config:
     # Warnings are about invalid requests. Errors of the application are still logged.
-    logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
+    logger = logging.getLogger("uvicorn.error")
+    logger.setLevel(logging.ERROR)
+    logger.addFilter(lambda record: not str(record.msg).startswith("Invalid UTF-8"))  # the client's fault too
     config = Config(
         not_found,  # each connection replaces it
         http=asyncio.Protocol,
-        ws="wsproto",
+        ws="websockets-sansio",
         ws_max_size=BODY_BYTES_MAX,
         ws_per_message_deflate=False,
         lifespan="off",
